@@ -22,4 +22,18 @@
       <version>2.0.13</version>
     </dependency>
   </dependencies>
+  <build>
+    <sourceDirectory>..</sourceDirectory>
+    <plugins>
+      <plugin>
+        <artifactId>maven-compiler-plugin</artifactId>
+        <configuration>
+          <includes>
+            <include>kafka/src/**/*.java</include>
+            <include>shared/**/*.java</include>
+          </includes>
+        </configuration>
+      </plugin>
+    </plugins>
+  </build>
 </project>

@@ -16,4 +16,18 @@
       <version>5.2.2</version>
     </dependency>
   </dependencies>
+  <build>
+    <sourceDirectory>..</sourceDirectory>
+    <plugins>
+      <plugin>
+        <artifactId>maven-compiler-plugin</artifactId>
+        <configuration>
+          <includes>
+            <include>rocketmq-grpc/src/**/*.java</include>
+            <include>shared/**/*.java</include>
+          </includes>
+        </configuration>
+      </plugin>
+    </plugins>
+  </build>
 </project>

@@ -16,4 +16,18 @@
       <version>5.3.3</version>
     </dependency>
   </dependencies>
+  <build>
+    <sourceDirectory>..</sourceDirectory>
+    <plugins>
+      <plugin>
+        <artifactId>maven-compiler-plugin</artifactId>
+        <configuration>
+          <includes>
+            <include>rocketmq/src/**/*.java</include>
+            <include>shared/**/*.java</include>
+          </includes>
+        </configuration>
+      </plugin>
+    </plugins>
+  </build>
 </project>

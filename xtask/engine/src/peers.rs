@@ -3,7 +3,7 @@
 //! Every contestant, Keylane too, is a process of its own with a listener that counts the same
 //! things and prints one JSON object. How much memory it had is read from outside, in the same way
 //! for each. Each round has every contestant once, so that a machine that gets slower gets slower
-//! for all of them.
+//! for all of them. With `--window`, the rounds are [`windows`] of one process instead.
 //!
 //! A broker is an [`Arena`], in a file of its own.
 
@@ -30,6 +30,7 @@ mod rocketmq;
 mod service;
 mod tally;
 mod timed;
+mod windows;
 
 use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -41,6 +42,7 @@ use crate::brokers::Broker;
 use crate::outcome::{EXIT_STATUS, Ended, Failure, say};
 use measured::Measured;
 use report::Run;
+use windows::{Schedule, Windows};
 
 #[cfg(any(feature = "kafka", feature = "rocketmq"))]
 pub(crate) use handover::{GroupMemberFlags, run_member as run_group_member};
@@ -61,6 +63,14 @@ pub(crate) struct PeersFlags {
     /// The number of runs per client; the table shows medians [default: 3, with --quick 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=20))]
     pub(crate) rounds: Option<u32>,
+    /// With --what speed or fifo, starts each client once and warms it up; each round is then a window
+    /// of this length [default: a new process per round, which understates a JVM]
+    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..=60))]
+    pub(crate) window: Option<u32>,
+    /// The time from the first message to the first window [default: as long as a window]
+    #[arg(long, value_name = "SECONDS", requires = "window")]
+    #[arg(value_parser = clap::value_parser!(u32).range(0..=300))]
+    pub(crate) warm_up: Option<u32>,
     /// Prints one JSON object per run
     #[arg(long)]
     pub(crate) json: bool,
@@ -154,6 +164,8 @@ struct Printed {
     /// the messages do not say when they were due.
     #[serde(default)]
     waits_us: Vec<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    windows: Option<Windows>,
 }
 
 /// The task.
@@ -161,7 +173,10 @@ pub(crate) fn run(flags: &PeersFlags) -> Ended {
     if !flags.cases.is_empty() && !matches!(flags.what, Compared::Speed | Compared::Handover) {
         return Err(Failure::usage("--cases needs --what speed or handover"));
     }
-    let mut arena = match flags.what {
+    if flags.window.is_some() && !matches!(flags.what, Compared::Speed | Compared::Fifo) {
+        return Err(Failure::usage("--window needs --what speed or fifo"));
+    }
+    let arena = match flags.what {
         Compared::Speed => arena(flags.broker)?,
         Compared::Fifo => fifo_arena(flags.broker)?,
         Compared::Service => service_arena(flags.broker)?,
@@ -169,29 +184,88 @@ pub(crate) fn run(flags: &PeersFlags) -> Ended {
         Compared::Handover => return run_handover(flags),
     };
     let class_path = arena.build_java(flags.broker)?;
-    let rounds = flags.rounds();
-    let mut runs = Vec::new();
-    for setting in select(arena.settings(flags.quick), &flags.cases)? {
-        say(&format!("writing {} messages: {}", setting.messages, setting.title()));
-        let topic = arena.topic(&setting)?;
-        for round in 1..=rounds {
-            for contestant in arena.contestants(&setting) {
-                let group = unique_name("g");
-                let within = patience(&setting);
-                let entry = Entry { setting: &setting, topic: &topic, group: &group, within };
-                arena.prepare(&entry)?;
-                let (broker, command) =
-                    (flags.broker, arena.command(&contestant, &entry, &class_path));
-                let measured = entry.run(&contestant, command)?;
-                let printed = printed(&contestant, &measured.stdout)?;
-                let run = Run::new(broker, &setting, contestant, round, &printed, &measured);
-                say(&format!("  {}", run.line()));
-                runs.push(run);
-            }
+    let settings = select(arena.settings(flags.quick), &flags.cases)?;
+    let mut runner = Runner { broker: flags.broker, arena, class_path, runs: Vec::new() };
+    for setting in settings {
+        match flags.schedule() {
+            Some(schedule) => runner.run_windows(setting, schedule)?,
+            None => runner.run_rounds(&setting, flags.rounds())?,
         }
     }
-    report::print(&runs, flags.json)?;
-    judge(&runs)
+    report::print(&runner.runs, flags.json)?;
+    judge(&runner.runs)
+}
+
+/// Runs an arena's contestants, and collects their results.
+struct Runner {
+    broker: Broker,
+    arena: Box<dyn Arena>,
+    class_path: String,
+    runs: Vec<Run>,
+}
+
+impl Runner {
+    fn run_rounds(&mut self, setting: &Setting, rounds: u32) -> Ended {
+        let topic = self.fill(setting)?;
+        for round in 1..=rounds {
+            for contestant in self.arena.contestants(setting) {
+                let (run, _) = self.launch(&contestant, setting, &topic, round, None)?;
+                self.record(run);
+            }
+        }
+        Ok(())
+    }
+
+    fn run_windows(&mut self, mut setting: Setting, schedule: Schedule) -> Ended {
+        setting.messages = schedule.backlog(&setting);
+        let mut topic = self.fill(&setting)?;
+        for contestant in self.arena.contestants(&setting) {
+            // Terminates because the backlog doubles, and a client's rate is bounded.
+            let (run, windows) = loop {
+                match self.launch(&contestant, &setting, &topic, 1, Some(schedule))? {
+                    (_, None) => return Err(Failure::other(contestant, "it received no message")),
+                    (run, Some(it)) if !it.has_exhausted(setting.messages) => break (run, it),
+                    _ => say(&format!("  {contestant} needs a larger backlog")),
+                }
+                setting.messages *= 2;
+                topic = self.fill(&setting)?;
+            };
+            for window in run.split(&windows) {
+                self.record(window);
+            }
+        }
+        Ok(())
+    }
+
+    fn fill(&mut self, setting: &Setting) -> Ended<String> {
+        say(&format!("writing {} messages: {}", setting.messages, setting.title()));
+        self.arena.topic(setting)
+    }
+
+    /// Runs one process in a new group.
+    fn launch(
+        &self,
+        contestant: &str,
+        setting: &Setting,
+        topic: &str,
+        round: u32,
+        schedule: Option<Schedule>,
+    ) -> Ended<(Run, Option<Windows>)> {
+        let within = schedule.map_or_else(|| patience(setting), Schedule::time_limit);
+        let entry = Entry { setting, topic, group: &unique_name("g"), within };
+        self.arena.prepare(&entry)?;
+        let mut command = self.arena.command(contestant, &entry, &self.class_path);
+        command.envs(schedule.map(|it| (windows::VARIABLE, it.encode())));
+        let measured = entry.run(contestant, command)?;
+        let printed = printed(contestant, &measured.stdout)?;
+        let run = Run::new(self.broker, setting, contestant.to_owned(), round, &printed, &measured);
+        Ok((run, printed.windows))
+    }
+
+    fn record(&mut self, run: Run) {
+        say(&format!("  {}", run.line()));
+        self.runs.push(run);
+    }
 }
 
 /// The settings that match one of the patterns, or all if there is none.
@@ -247,6 +321,11 @@ fn write(text: &str) -> Ended {
 impl PeersFlags {
     fn rounds(&self) -> u32 {
         self.rounds.unwrap_or(if self.quick { 1 } else { 3 })
+    }
+
+    fn schedule(&self) -> Option<Schedule> {
+        let (window_s, rounds) = (self.window?, self.rounds());
+        Some(Schedule { warm_up_s: self.warm_up.unwrap_or(window_s), window_s, rounds })
     }
 }
 
@@ -370,6 +449,7 @@ mod tests {
             duplicates: 2,
             cpu_s: 0.25,
             waits_us: Vec::new(),
+            windows: None,
         };
         assert_eq!(read, expected);
         let error = printed("x", &format!("{object}\nbye")).unwrap_err().to_string();

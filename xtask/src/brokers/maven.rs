@@ -68,10 +68,10 @@ pub(super) fn once(
     write(stamp, text).map(|()| true)
 }
 
-/// All that goes into a build: the text of the pom and of each class.
+/// All that goes into a build: the text of the pom and of each class, shared ones included.
 fn sources(project: &Path) -> std::io::Result<String> {
     let mut text = fs::read_to_string(project.join("pom.xml"))?;
-    let mut folders = vec![project.join("src")];
+    let mut folders = vec![project.join("src"), project.with_file_name("shared")];
     let mut files = Vec::new();
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(folder)? {
@@ -161,13 +161,16 @@ mod tests {
 
     #[test]
     fn sources_are_all_of_them_in_the_same_order() {
-        let project = tempfile::tempdir().unwrap();
-        let classes = project.path().join("src").join("peer");
+        let peers = tempfile::tempdir().unwrap();
+        let (project, shared) = (peers.path().join("kafka"), peers.path().join("shared"));
+        let classes = project.join("src").join("peer");
+        fs::create_dir_all(&shared).unwrap();
+        fs::write(shared.join("C.java"), "c;").unwrap();
         fs::create_dir_all(&classes).unwrap();
-        fs::write(project.path().join("pom.xml"), "pom;").unwrap();
+        fs::write(project.join("pom.xml"), "pom;").unwrap();
         fs::write(classes.join("B.java"), "b;").unwrap();
         fs::write(classes.join("A.java"), "a;").unwrap();
-        assert_eq!(sources(project.path()).unwrap(), "pom;a;b;");
+        assert_eq!(sources(&project).unwrap(), "pom;a;b;c;");
         assert!(sources(&classes).is_err());
     }
 

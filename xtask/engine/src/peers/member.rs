@@ -2,6 +2,7 @@
 
 use std::io::Write;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use clap::Args;
@@ -11,6 +12,7 @@ use keylane_testkit::workload::Work;
 
 use super::tally::{Tally, Total};
 use super::timed::Notes;
+use super::windows::{Schedule, Windows};
 use super::{Printed, measured};
 use crate::brokers::Broker;
 use crate::flags::Mode;
@@ -69,13 +71,16 @@ pub(crate) fn run(flags: &MemberFlags) -> Ended {
     let notes = Notes::new().map_err(|error| Failure::other("open the file of notes", error))?;
     let notes = Arc::new(notes);
     let (counting, noting) = (Arc::clone(&tally), Arc::clone(&notes));
+    let has_work = Arc::new(AtomicBool::new(true));
+    let is_working = Arc::clone(&has_work);
     let listener = listen::each(move |message, _| {
         if crate::shape::is_failing(message.key()) {
             return Err("poison".into());
         }
         match noting.begin(message) {
             Some(its_own) => std::thread::sleep(its_own),
-            None => work.run(),
+            None if is_working.load(Ordering::Relaxed) => work.run(),
+            None => {}
         }
         counting.note(message);
         noting.end(message);
@@ -90,8 +95,13 @@ pub(crate) fn run(flags: &MemberFlags) -> Ended {
     let builder = Consumer::in_mode(mode, source(flags)?).shards(flags.threads);
     let consumer = builder.start(listener);
     let consumer = consumer.map_err(|error| Failure::other("start the consumer", error))?;
-    // Finished or not: what has come is what is shown.
-    let _ = all.recv_timeout(Duration::from_secs(flags.seconds));
+    let windows = if let Some(schedule) = Schedule::from_environment() {
+        schedule.observe(&tally, || has_work.store(false, Ordering::Relaxed))
+    } else {
+        // Finished or not: what has come is what is shown.
+        let _ = all.recv_timeout(Duration::from_secs(flags.seconds));
+        None
+    };
     let cpu_s = measured::own_cpu_seconds() - before;
     let total = tally.total();
     let waits_us = notes.waits_us();
@@ -102,10 +112,10 @@ pub(crate) fn run(flags: &MemberFlags) -> Ended {
         }
         _ => {}
     }
-    print(total, cpu_s, waits_us)
+    print(total, cpu_s, waits_us, windows)
 }
 
-fn print(total: Total, cpu_s: f64, waits_us: Vec<u64>) -> Ended {
+fn print(total: Total, cpu_s: f64, waits_us: Vec<u64>, windows: Option<Windows>) -> Ended {
     let printed = Printed {
         delivered: total.delivered,
         elapsed_s: total.elapsed.as_secs_f64(),
@@ -113,6 +123,7 @@ fn print(total: Total, cpu_s: f64, waits_us: Vec<u64>) -> Ended {
         duplicates: total.duplicates,
         cpu_s,
         waits_us,
+        windows,
     };
     let line = serde_json::to_string(&printed);
     let line = line.map_err(|error| Failure::other("write the result", error))?;

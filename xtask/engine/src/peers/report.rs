@@ -6,6 +6,7 @@ use indicatif::HumanCount;
 use serde::Serialize;
 
 use super::measured::Measured;
+use super::windows::Windows;
 use super::{Printed, Setting};
 use crate::brokers::Broker;
 use crate::outcome::{Ended, Failure};
@@ -23,8 +24,11 @@ pub(super) struct Run {
     skew: f64,
     threads: u32,
     work_us: u128,
+    /// In a window: those delivered, plus those that the process lost.
     messages: u64,
     round: u32,
+    /// How long the process had consumed when this round began.
+    warm_up_s: f64,
     delivered: u64,
     elapsed_s: f64,
     messages_per_s: f64,
@@ -59,6 +63,7 @@ impl Run {
             work_us: setting.work.as_micros(),
             messages: setting.messages,
             round,
+            warm_up_s: 0.0,
             delivered: printed.delivered,
             elapsed_s: printed.elapsed_s,
             messages_per_s: delivered / printed.elapsed_s.max(1e-9),
@@ -69,6 +74,20 @@ impl Run {
             duplicates: printed.duplicates,
             title: setting.title(),
         }
+    }
+
+    /// A round per window. Memory, order, duplicates and loss remain those of the whole process.
+    pub(super) fn split(&self, windows: &Windows) -> impl Iterator<Item = Self> {
+        windows.each().zip(&windows.samples).zip(1..).map(|((window, start), round)| Self {
+            messages: window.delivered + windows.lost,
+            round,
+            warm_up_s: start.elapsed_s,
+            delivered: window.delivered,
+            elapsed_s: window.elapsed_s,
+            messages_per_s: window.delivered as f64 / window.elapsed_s,
+            cpu_s_per_million: window.cpu_s * 1e6 / window.delivered.max(1) as f64,
+            ..self.clone()
+        })
     }
 
     /// While the others still run.
@@ -112,7 +131,7 @@ pub(super) fn print(runs: &[Run], json: bool) -> Ended {
 fn table(runs: &[Run]) -> String {
     let mut text =
         "| setting | | msg/s | CPU s per million | peak MB | out of order | duplicates | lost \
-                    |\n| --- | --- | --- | --- | --- | --- | --- | --- |\n"
+                    | msg/s by round |\n| --- | --- | --- | --- | --- | --- | --- | --- | --- |\n"
             .to_owned();
     for title in distinct(runs.iter().map(|run| &run.title)) {
         let of_title: Vec<&Run> = runs.iter().filter(|run| run.title == *title).collect();
@@ -131,13 +150,15 @@ fn row(title: &str, contestant: &str, runs: &[&Run]) -> String {
     let peaks: Option<Vec<f64>> =
         runs.iter().map(|run| run.rss_peak_bytes.map(|bytes| bytes as f64 / 1e6)).collect();
     let peak = peaks.map_or_else(|| "unknown".to_owned(), |peaks| format!("{:.0}", median(peaks)));
+    let rates: Vec<_> = runs.iter().map(|run| whole(run.messages_per_s)).collect();
     format!(
-        "| {title} | {contestant} | {} | {:.1} | {peak} | {} | {} | {} |\n",
+        "| {title} | {contestant} | {} | {:.1} | {peak} | {} | {} | {} | {} |\n",
         whole(median(runs.iter().map(|run| run.messages_per_s).collect())),
         median(runs.iter().map(|run| run.cpu_s_per_million).collect()),
         worst(|run| run.order_violations),
         worst(|run| run.duplicates),
         worst(|run| run.messages.saturating_sub(run.delivered)),
+        rates.join(" / "),
     )
 }
 
@@ -168,6 +189,7 @@ fn whole(rate: f64) -> String {
 mod tests {
     use std::time::Duration;
 
+    use super::super::windows::Sample;
     use super::*;
 
     fn run(contestant: &str, round: u32, elapsed_s: f64, duplicates: u64) -> Run {
@@ -181,8 +203,15 @@ mod tests {
         };
         let delivered = 3_000 - duplicates;
         let (order_violations, cpu_s, waits_us) = (0, 0.3, Vec::new());
-        let printed =
-            Printed { delivered, elapsed_s, order_violations, duplicates, cpu_s, waits_us };
+        let printed = Printed {
+            delivered,
+            elapsed_s,
+            order_violations,
+            duplicates,
+            cpu_s,
+            waits_us,
+            windows: None,
+        };
         let peak_bytes = Some(u64::from(round) * 1_000_000);
         let measured = Measured { stdout: String::new(), cpu_s: Some(1.0), peak_bytes };
         Run::new(Broker::Rocketmq, &setting, contestant.to_owned(), round, &printed, &measured)
@@ -197,13 +226,25 @@ mod tests {
             run("Java", 3, 1.0, 7),
         ];
         let expected = "\
-| setting | | msg/s | CPU s per million | peak MB | out of order | duplicates | lost |
-| --- | --- | --- | --- | --- | --- | --- | --- |
-| 4 queues, 10 keys, 2 threads, work 1ms | Java | 1,500 | 100.0 | 2 | 0 | 7 | 7 |
-|  | Keylane key-sharded | 3,000 | 100.0 | 1 | 0 | 0 | 0 |
+| setting | | msg/s | CPU s per million | peak MB | out of order | duplicates | lost | msg/s by round |
+| --- | --- | --- | --- | --- | --- | --- | --- | --- |
+| 4 queues, 10 keys, 2 threads, work 1ms | Java | 1,500 | 100.0 | 2 | 0 | 7 | 7 | \
+1,000 / 1,500 / 2,993 |
+|  | Keylane key-sharded | 3,000 | 100.0 | 1 | 0 | 0 | 0 | 3,000 |
 ";
         assert_eq!(table(&runs), expected);
         assert_eq!(runs[0].line(), "Java, round 1: 1,000 msg/s, 3000 of 3000");
+    }
+
+    #[test]
+    fn windows_exclude_the_warm_up_and_keep_the_loss() {
+        let totals = [(10, 5.0, 9.0), (1_010, 15.0, 10.0), (3_010, 25.0, 11.0)];
+        let sample = |(delivered, elapsed_s, cpu_s)| Sample { delivered, elapsed_s, cpu_s };
+        let windows = Windows { samples: totals.map(sample).to_vec(), lost: 2 };
+        let runs: Vec<_> = run(OURS, 1, 1.0, 0).split(&windows).collect();
+        assert!(table(&runs).ends_with("| 100 | 500.0 | 1 | 0 | 0 | 2 | 100 / 200 |\n"));
+        assert!(runs[0].broken_promise().is_some());
+        assert!(windows.has_exhausted(3_100) && !windows.has_exhausted(4_000));
     }
 
     #[test]

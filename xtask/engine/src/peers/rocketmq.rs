@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use keylane_rocketmq::{Client, Config, Error, Outgoing, RocketMqSource};
 use keylane_source::{Message, Offset, QueueId, Source};
@@ -21,6 +21,7 @@ const THREADS: u32 = 64;
 pub(super) const KEYS: u32 = 10_000;
 /// Messages that are sent in one request.
 const BATCH: usize = 500;
+const INDEXED_WITHIN: Duration = Duration::from_secs(300);
 
 pub(super) struct RocketMq {
     address: String,
@@ -130,6 +131,17 @@ pub(super) fn fill(
         while messages.peek().is_some() {
             let batch: Vec<Outgoing> = messages.by_ref().take(BATCH).collect();
             client.send_batch(*queue, &batch).map_err(failed("send"))?;
+        }
+    }
+    // The broker indexes messages in the background, which would slow only the first contestant.
+    let start = Instant::now();
+    for queue in queues {
+        let written = workload.messages_of(queue.index());
+        while client.max_offset(*queue).map_err(failed("look up an end"))?.get() < written {
+            if start.elapsed() >= INDEXED_WITHIN {
+                return Err(Failure::other("RocketMQ: index the messages", "timed out"));
+            }
+            std::thread::sleep(Duration::from_millis(100));
         }
     }
     Ok(())

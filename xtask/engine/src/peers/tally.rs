@@ -114,6 +114,28 @@ impl Tally {
         }
     }
 
+    /// For each queue, the offset after the highest one handled.
+    pub(super) fn ends(&self) -> Vec<u64> {
+        let end = |queue: &Queue| {
+            let words = queue.seen.iter().map(|word| word.load(Ordering::Relaxed));
+            let last = words.enumerate().rfind(|(_, word)| *word != 0);
+            last.map_or(0, |(index, word)| index as u64 * 64 + u64::from(word.ilog2()) + 1)
+        };
+        self.queues.iter().map(end).collect()
+    }
+
+    /// The number of unhandled messages below these [ends](Self::ends).
+    pub(super) fn missing_below(&self, ends: &[u64]) -> u64 {
+        let mut missing = 0;
+        for (queue, &end) in self.queues.iter().zip(ends) {
+            for (word, first) in queue.seen.iter().zip((0..end).step_by(64)) {
+                let below_end = u64::MAX >> (first + 64).saturating_sub(end);
+                missing += u64::from((below_end & !word.load(Ordering::Relaxed)).count_ones());
+            }
+        }
+        missing
+    }
+
     /// What has come so far.
     pub(super) fn total(&self) -> Total {
         let of = |number: &AtomicU64| number.load(Ordering::Relaxed);
@@ -135,6 +157,18 @@ mod tests {
 
     fn message(queue: u32, offset: u64, key: &'static str) -> Message {
         Message::new(QueueId::new("t", queue), Offset::new(offset).unwrap()).with_key(key)
+    }
+
+    #[test]
+    fn only_overtaken_messages_are_missing() {
+        let (tally, _all) = Tally::new(3, 200);
+        tally.note(&message(0, 63, "a"));
+        tally.note(&message(1, 70, "a"));
+        let ends = tally.ends();
+        assert_eq!(ends, [64, 71, 0]);
+        tally.note(&message(1, 71, "a"));
+        tally.note(&message(1, 0, "b"));
+        assert_eq!(tally.missing_below(&ends), 63 + 69);
     }
 
     #[test]

@@ -49,5 +49,5 @@ pub(super) fn run(flags: &MemberFlags) -> Ended {
     let cpu_s = measured::own_cpu_seconds() - before;
     let total = state.tally.total();
     runtime.block_on(running.stop()).map_err(|error| Failure::other("stop the service", error))?;
-    print(total, cpu_s, Vec::new())
+    print(total, cpu_s, Vec::new(), None)
 }

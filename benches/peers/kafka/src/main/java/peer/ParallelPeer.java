@@ -7,22 +7,15 @@ import io.confluent.parallelconsumer.ParallelStreamProcessor;
 import java.io.FileOutputStream;
 import java.io.IOException;
 import java.io.UncheckedIOException;
-import java.lang.management.ManagementFactory;
 import java.nio.charset.StandardCharsets;
 import java.time.Duration;
 import java.time.Instant;
 import java.time.temporal.ChronoUnit;
 import java.util.ArrayList;
-import java.util.BitSet;
 import java.util.Collections;
 import java.util.List;
-import java.util.Locale;
-import java.util.Map;
 import java.util.Properties;
-import java.util.concurrent.ConcurrentHashMap;
-import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.TimeUnit;
-import java.util.concurrent.atomic.AtomicLong;
 import org.apache.kafka.clients.consumer.ConsumerConfig;
 import org.apache.kafka.clients.consumer.ConsumerRecord;
 import org.apache.kafka.clients.consumer.KafkaConsumer;
@@ -41,15 +34,6 @@ import org.apache.kafka.common.serialization.StringDeserializer;
  * that file gets a line for each message that was handled.
  */
 public final class ParallelPeer {
-  /** The offsets of each partition that have succeeded. */
-  private final Map<Integer, BitSet> done = new ConcurrentHashMap<>();
-  /** The highest offset of each key in each partition. */
-  private final Map<String, Long> keys = new ConcurrentHashMap<>();
-  private final AtomicLong delivered = new AtomicLong();
-  private final AtomicLong duplicates = new AtomicLong();
-  private final AtomicLong outOfOrder = new AtomicLong();
-  private final AtomicLong first = new AtomicLong();
-  private final AtomicLong last = new AtomicLong();
   /** From when a message was due to its call, in microseconds. */
   private final List<Long> waits = new ArrayList<>();
   private FileOutputStream finished;
@@ -63,13 +47,10 @@ public final class ParallelPeer {
   }
 
   private void run(String[] args) throws Exception {
-    long messages = Long.parseLong(args[3]);
     int threads = Integer.parseInt(args[4]);
-    long workNanos = TimeUnit.MICROSECONDS.toNanos(Long.parseLong(args[5]));
-    CountDownLatch all = new CountDownLatch(1);
     String file = System.getenv("KEYLANE_PEER_FINISHED");
     finished = file == null ? null : new FileOutputStream(file, true);
-    double cpuBefore = cpuSeconds();
+    Tally tally = new Tally(args);
     // Keys as text: it tells arrays of bytes apart by their identity, and so would keep no order.
     var options =
         ParallelConsumerOptions.<String, byte[]>builder()
@@ -89,26 +70,13 @@ public final class ParallelPeer {
           if (record.key().startsWith("failing")) {
             throw new PCRetriableException("poison");
           }
-          long nanos = begin(record, workNanos);
-          if (nanos > 0) {
-            sleep(nanos);
-          }
-          note(record);
+          Tally.sleep(begin(record, tally.workNanos()));
+          tally.note(record.partition(), record.offset(), record.key());
           end(record);
-          if (delivered.get() >= messages) {
-            all.countDown();
-          }
         });
-    all.await(Long.parseLong(args[6]), TimeUnit.SECONDS);
-    double cpu = cpuSeconds() - cpuBefore;
-    double elapsed = Math.max(0, last.get() - first.get()) / 1e9;
-    System.out.printf(
-        Locale.ROOT,
-        "{\"delivered\":%d,\"elapsed_s\":%.6f,\"order_violations\":%d,\"duplicates\":%d,"
-            + "\"cpu_s\":%.2f,\"waits_us\":%s}%n",
-        delivered.get(), elapsed, outOfOrder.get(), duplicates.get(), cpu, percentiles());
+    System.out.println("{" + tally.await() + ",\"waits_us\":" + percentiles() + "}");
     System.out.flush();
-    if (waits.isEmpty() && delivered.get() >= messages) {
+    if (waits.isEmpty() && tally.isComplete()) {
       processor.closeDontDrainFirst(Duration.ofSeconds(20));
     }
     // A call that never returns would keep it.
@@ -164,40 +132,5 @@ public final class ParallelPeer {
       }
       return at.toString();
     }
-  }
-
-  /** A message was handled. */
-  private void note(ConsumerRecord<String, byte[]> record) {
-    long now = System.nanoTime();
-    first.compareAndSet(0, now);
-    int offset = Math.toIntExact(record.offset());
-    BitSet seen = done.computeIfAbsent(record.partition(), partition -> new BitSet());
-    synchronized (seen) {
-      if (seen.get(offset)) {
-        duplicates.incrementAndGet();
-        return;
-      }
-      seen.set(offset);
-    }
-    Long before = keys.put(record.partition() + "/" + record.key(), record.offset());
-    if (before != null && before > record.offset()) {
-      outOfOrder.incrementAndGet();
-    }
-    last.accumulateAndGet(now, Math::max);
-    delivered.incrementAndGet();
-  }
-
-  private static void sleep(long nanos) {
-    try {
-      TimeUnit.NANOSECONDS.sleep(nanos);
-    } catch (InterruptedException interrupted) {
-      Thread.currentThread().interrupt();
-    }
-  }
-
-  private static double cpuSeconds() {
-    var system = (com.sun.management.OperatingSystemMXBean)
-        ManagementFactory.getOperatingSystemMXBean();
-    return system.getProcessCpuTime() / 1e9;
   }
 }
