@@ -1,4 +1,4 @@
-//! The measurements. Without the handovers, they have to fit into 18 minutes on two cores.
+//! The measurements. Without the handovers, they have to fit into 30 minutes on two cores.
 //!
 //! The template describes their rows and rounds, and `tables` rounds accordingly.
 
@@ -48,9 +48,9 @@ pub(super) const MEASUREMENTS: &[Measurement] = &[
         Kafka,
         "parallel-consumer",
         XTASK,
-        "peers kafka --rounds 1 --cases even-1ms,zipf-16threads-1ms",
+        "peers kafka --warm-up 20 --window 10 --cases even-1ms,zipf-16threads-1ms",
     ),
-    on(Rocketmq, "java-client", XTASK, "peers rocketmq --rounds 1 --cases 4queues"),
+    on(Rocketmq, "java-client", XTASK, "peers rocketmq --warm-up 20 --window 10 --cases 4queues"),
     on(Kafka, "databases", DATABASES, "even zipf one-even one-zipf bad large"),
     on(Kafka, "service", SERVICE, "readme 1 once"),
     on(Kafka, "forwarder", FORWARD, "once"),

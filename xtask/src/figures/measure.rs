@@ -16,7 +16,7 @@ use crate::integration::{on_new_broker, variable};
 use crate::outcome::{Ended, Failure, say};
 use crate::report::Report;
 
-const LIMIT: Duration = Duration::from_secs(10 * 60);
+const LIMIT: Duration = Duration::from_secs(20 * 60);
 
 const BUILD: &str = "build --release --locked --message-format json-render-diagnostics";
 /// One build for most selections: separate ones would compile the engine once per set of features.

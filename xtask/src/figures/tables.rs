@@ -85,9 +85,17 @@ pub(super) fn tenants(output: &str) -> Ended<String> {
 }
 
 pub(super) fn peers(output: &str) -> Ended<String> {
-    table(output, "| setting | | msg/s | CPU s per million | peak MB", |row| {
-        let [rate, cpu, peak] = [2, 3, 4].map(|cell| row.number(cell).map(Figure::single));
-        Ok(format!("{} | {} | {} | {} | {}", row.text(0), row.text(1), rate?, cpu?, peak?))
+    let header = "| setting | | msg/s | CPU s per million | peak MB | out of order | duplicates \
+        | lost | msg/s by round";
+    table(output, header, |row| {
+        // The page promises three windows, and that the checks passed.
+        row.numbers::<3>(8)?;
+        if (5..8).any(|cell| row.text(cell) != "0") {
+            return Err(Failure::other(row.text(1), "it reordered, repeated or lost messages"));
+        }
+        let (rate, peak) = (Figure::median(row.number(2)?), Figure::single(row.number(4)?));
+        let cpu = Figure::median(row.number(3)?).with_decimals_max(1);
+        Ok(format!("{} | {} | {rate} | {cpu} | {peak}", row.text(0), row.text(1)))
     })
 }
 
@@ -217,8 +225,9 @@ mod tests {
 
     #[test]
     fn an_empty_cell_keeps_its_column() {
-        let output = "| setting | | msg/s | CPU s per million | peak MB |\n| --- | --- |\n\
-            |  | Keylane | 3,049 | 104.0 | 12 |\n";
-        assert_eq!(peers(output).unwrap(), "|  | Keylane | 3,000 | 100 | 12 |\n");
+        let output = "| setting | | msg/s | CPU s per million | peak MB | out of order \
+            | duplicates | lost | msg/s by round |\n| --- | --- |\n\
+            |  | Keylane | 3,049 | 104.0 | 12 | 0 | 0 | 0 | 3,000 / 3,049 / 3,100 |\n";
+        assert_eq!(peers(output).unwrap(), "|  | Keylane | 3,050 | 104 | 12 |\n");
     }
 }
