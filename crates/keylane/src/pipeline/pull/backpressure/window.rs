@@ -23,6 +23,9 @@ const PERIOD: Duration = Duration::from_secs(2);
 /// One queue may get only half of the window. That leaves each worker a running call and the next one.
 const CALLS_PER_WORKER: usize = 4;
 
+/// With fewer messages, each one would wake the source thread, and each small fetch pause its queue.
+const MIN: usize = 32;
+
 /// What limits the messages in calls.
 pub(super) struct Workers {
     /// `None` with an async listener.
@@ -49,7 +52,7 @@ impl Workers {
         let permits = self.permits.as_ref().map(|permits| permits.limit());
         let calls = self.threads.into_iter().chain(permits).min().unwrap_or(usize::MAX);
         let per_worker = CALLS_PER_WORKER * self.messages_per_call;
-        calls.saturating_mul(per_worker).min(self.rate_per_period())
+        calls.saturating_mul(per_worker).max(MIN).min(self.rate_per_period())
     }
 
     /// The messages that the rate limit lets start in one period.
