@@ -35,6 +35,10 @@ fn recovers_by_itself(tenants: Option<Tenants>, failure: fn() -> Outcome) {
     let breaker = CircuitBreaker::default().failures(3).probe_interval(10 * MS);
     let builder = builder.shards(2).circuit_breaker(breaker).commit_interval(10 * MS);
     let consumer = builder.start(listener).unwrap();
+    // In steps, so that the time limit applies to progress and not to throughput.
+    for step in (0..SPAN).step_by(10_000) {
+        eventually("progress", || consumer.metrics().succeeded >= step);
+    }
     eventually("a full span", || consumer.metrics().succeeded == SPAN - DEPARTED);
     is_full.open();
     // They take twice as long as `give_up_after`.
