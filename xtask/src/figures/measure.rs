@@ -19,11 +19,11 @@ use crate::report::Report;
 const LIMIT: Duration = Duration::from_secs(20 * 60);
 
 const BUILD: &str = "build --release --locked --message-format json-render-diagnostics";
-/// One build for most selections: separate ones would compile the engine once per set of features.
-const COMMON: &str = "-p benches -p keylane-service -p keylane-cli -p xtask-engine \
-    --bin xtask-engine --bench threads --bench task_per_key --bench tenants --bench service \
-    --bench forward --features keylane-service/kafka,xtask-engine/kafka,xtask-engine/rocketmq";
-/// Alone, it needs neither the service nor the command.
+// The selected parts share one build: separate ones would compile the engine once per set of features.
+const ENGINE: &str = "-p benches -p xtask-engine --bin xtask-engine --bench threads \
+    --bench task_per_key --bench tenants --features xtask-engine/kafka,xtask-engine/rocketmq";
+const SERVICE: &str = "-p keylane-service -p keylane-cli --bench service --bench forward \
+    --features keylane-service/kafka";
 const BANK: &str = "-p example-bank --bench databases --features example-bank/kafka";
 
 pub(super) fn all(selected: &[&Measurement]) -> Ended {
@@ -70,7 +70,8 @@ fn each(selected: &[&Measurement], measure: impl Fn(&Measurement) -> Ended) -> E
 fn build(selected: &[&Measurement]) -> Ended<Vec<Built>> {
     let targets = selected.iter().filter_map(|it| match it.method {
         Method::Run(DATABASES, ..) => Some(BANK),
-        Method::Run(..) => Some(COMMON),
+        Method::Run(Program::Xtask | Program::Bench { package: "benches", .. }, ..) => Some(ENGINE),
+        Method::Run(..) => Some(SERVICE),
         Method::Handover(_) => None,
     });
     let targets: BTreeSet<_> = targets.collect();
