@@ -44,12 +44,7 @@ pub(super) const MEASUREMENTS: &[Measurement] = &[
     local("flights-locked", XTASK, "load --json --mode queue-locked --quick"),
     local("async", TASKS, "sleep yield ready many"),
     local("tenants", TENANTS, "flood"),
-    on(
-        Kafka,
-        "parallel-consumer",
-        XTASK,
-        "peers kafka --warm-up 20 --window 10 --cases even-1ms,zipf-16threads-1ms",
-    ),
+    on(Kafka, "parallel-consumer", XTASK, "peers kafka --warm-up 20 --window 10 --cases even-1ms"),
     on(Rocketmq, "java-client", XTASK, "peers rocketmq --warm-up 20 --window 10 --cases 4queues"),
     on(Kafka, "databases", DATABASES, "even zipf one-even one-zipf bad large"),
     on(Kafka, "service", SERVICE, "readme 1 once"),
