@@ -25,8 +25,9 @@ const TOOLS: [&str; 3] =
     ["confluent-kafka==2.16.2", "kubernetes-validate==1.37.0", "PyYAML==6.0.5"];
 /// The oldest version that the sidecar example works on, and the newest that the tool knows.
 const KUBERNETES: [&str; 2] = ["1.33", "1.37"];
-const EXAMPLES: [&str; 3] =
-    ["docs/deploy/sidecar.yaml", "docs/deploy/forwarder.yaml", "docs/deploy/service.yaml"];
+const EXAMPLES: [&str; 3] = ["docs/deploy/sidecar.yaml", "docs/deploy/forwarder.yaml", SERVICE];
+/// It runs the user's own image.
+const SERVICE: &str = "docs/deploy/service.yaml";
 /// The `PATH` of a machine without Rust.
 const SYSTEM_PATH: &str = "/usr/sbin:/usr/bin:/sbin:/bin";
 const LIMIT: Duration = Duration::from_secs(600);
@@ -47,7 +48,8 @@ pub(super) fn deploy(_: Depth) -> Ended<Done> {
             return Err(Failure::Broken(format!("{example} is not fully validated:\n{printed}")));
         }
         let text = fs::read_to_string(root().join(example));
-        if !text.is_ok_and(|text| text.contains(&format!("/keylane:{VERSION}\n"))) {
+        let has_version = text.is_ok_and(|text| text.contains(&format!("/keylane:{VERSION}\n")));
+        if !has_version && example != SERVICE {
             return Err(Failure::Broken(format!("{example} does not use keylane:{VERSION}")));
         }
     }
