@@ -13,6 +13,7 @@
 //!    Then the source is closed, whatever that commit's fate. On a slow broker, calls that still run are
 //!    abandoned before the deadline, or one of them would keep all queues from their next owners.
 
+use std::cmp::Reverse;
 use std::time::{Duration, Instant};
 
 use keylane_source::{Source, SourceError, SourceEvent};
@@ -120,7 +121,8 @@ impl SourceLoop {
 
     fn stop_waits_for(&self, kind: StopKind, now: Instant) -> String {
         let running = self.shards.iter().flat_map(|cell| cell.shard.lock().abandoned(now));
-        let oldest = running.max_by_key(|call| call.running_for).map(|call| {
+        let age = |call: &Abandoned| (call.running_for, Reverse((call.queue, call.offset)));
+        let oldest = running.max_by_key(age).map(|call| {
             let Abandoned { queue, offset, key, running_for, .. } = call;
             format!(
                 "the call for {queue} offset {offset}, key {key}, which is {running_for:.1?} old"
