@@ -24,6 +24,7 @@ const PERIOD: Duration = Duration::from_secs(2);
 const CALLS_PER_WORKER: usize = 4;
 
 /// With fewer messages, each one would wake the source thread, and each small fetch pause its queue.
+/// Only a rate limit makes the window smaller.
 const MIN: usize = 32;
 
 /// What limits the messages in calls.
