@@ -15,7 +15,7 @@ use crate::integration::{on_new_broker, variable, with_java};
 use crate::outcome::{Ended, Failure};
 use crate::report::Report;
 
-const LIMIT: Duration = Duration::from_secs(20 * 60);
+const LIMIT: Duration = Duration::from_secs(30 * 60);
 
 pub(super) fn run(_: Depth) -> Ended<Done> {
     with_java(|| {

@@ -23,13 +23,12 @@ use std::panic::resume_unwind;
 use std::thread;
 use std::time::Instant;
 
-use parking_lot::Mutex;
-
 use super::{contest, write};
 use crate::brokers::Broker;
 use crate::outcome::{Ended, Failure, say};
 use case::Case;
 use launcher::Launcher;
+use machine::Cores;
 pub(crate) use member::{GroupMemberFlags, run as run_member};
 use script::Measured;
 use topic::Topic;
@@ -71,29 +70,35 @@ fn run_overlapped(launcher: &Launcher, cases: &[Case]) -> Ended<Vec<Run>> {
             entry.insert(Topic::create(case.client.broker(), launcher.address(), case.backlog())?);
         }
     }
-    let mut order: Vec<_> = cases.iter().copied().enumerate().collect();
-    // An unoptimized member with tenants uses over half a core. So those cases run one after another,
-    // from the start, and the others see a steady load.
-    order.sort_by_key(|(_, case)| Reverse((case.has_tenants(), script::expected_duration(case))));
-    let tenants = &Mutex::new(());
-    thread::scope(|scope| {
-        let mut running = Vec::new();
-        for (index, case) in order {
-            let topic = &topics[&topic_of(index)];
-            let run = move || {
-                let _turn = case.has_tenants().then(|| tenants.lock());
-                let measured = script::run(launcher, &case, topic);
-                match &measured {
-                    Ok(measured) => say(&format!("{case}: {measured}")),
-                    Err(failure) => say(&format!("{case}: {failure}")),
-                }
-                Run { case, measured }
-            };
-            running.push((index, scope.spawn(run)));
-            machine::wait_for_room(|| running.iter().filter(|(_, it)| !it.is_finished()).count());
+    let run = |index: usize| {
+        let case = cases[index];
+        let measured = script::run(launcher, &case, &topics[&topic_of(index)]);
+        match &measured {
+            Ok(measured) => say(&format!("{case}: {measured}")),
+            Err(failure) => say(&format!("{case}: {failure}")),
         }
-        running.sort_by_key(|(index, _)| *index);
-        let runs = running.into_iter().map(|(_, thread)| thread.join());
-        Ok(runs.map(|run| run.unwrap_or_else(|panic| resume_unwind(panic))).collect())
-    })
+        (index, Run { case, measured })
+    };
+    // An unoptimized member with tenants uses over half a core, so those cases run alone.
+    let (alone, mut together): (Vec<_>, Vec<_>) =
+        (0..cases.len()).partition(|&index| cases[index].has_tenants());
+    together.sort_by_key(|&index| Reverse(script::expected_duration(&cases[index])));
+
+    let cores = Cores::share(launcher.logs())?;
+    let mut runs: Vec<_> = thread::scope(|scope| {
+        let mut running = Vec::new();
+        for index in together {
+            running.push(scope.spawn(move || run(index)));
+            machine::wait_for_room(|| running.iter().filter(|it| !it.is_finished()).count());
+        }
+        let runs = running.into_iter().map(|thread| thread.join());
+        runs.map(|run| run.unwrap_or_else(|panic| resume_unwind(panic))).collect()
+    });
+    drop(cores);
+    for index in alone {
+        let _cores = Cores::reserve(launcher.logs())?;
+        runs.push(run(index));
+    }
+    runs.sort_by_key(|(index, _)| *index);
+    Ok(runs.into_iter().map(|(_, run)| run).collect())
 }
