@@ -17,7 +17,7 @@ const CASES_MIN: usize = 8;
 /// Outlasts most cases with 20 ms calls, three of which fill two cores.
 const PATIENCE: Duration = Duration::from_secs(8);
 
-/// A claim on the machine's cores. It is a file lock, because each broker's cases have their own process.
+/// A claim on the cores. It is a file lock, because each broker's cases have their own process.
 pub(super) struct Cores {
     _lock: File,
 }
