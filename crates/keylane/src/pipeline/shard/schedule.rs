@@ -311,6 +311,12 @@ impl Shard {
             && (1..size).contains(&(in_lanes() + self.intake.pending_messages() + in_channel))
     }
 
+    /// Returns whether an idle thread could start a call here.
+    pub(crate) fn has_work_to_steal(&self, in_channel: usize, now: Instant) -> bool {
+        let has_work = || in_channel > 0 || self.has_work(now, Some(now));
+        self.settings.is_stealable && !self.driver.needs_permit && has_work()
+    }
+
     fn has_partial_batch(&self) -> bool {
         // With one message per key, lingering would limit a busy key to one message per linger.
         if (self.lanes.has_ready() && !self.batches_lanes())

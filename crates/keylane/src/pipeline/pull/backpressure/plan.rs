@@ -33,6 +33,8 @@ pub(crate) struct Observation {
     pub(crate) is_throttled: bool,
     /// A shard's next batch would be a partial one. Only set if the window is full.
     pub(crate) lacks_batch: bool,
+    /// An idle thread could steal a call. Only set if the window is full.
+    pub(crate) can_steal: bool,
     pub(crate) sweep: Sweep,
     /// The number of queues, with or without an epoch.
     pub(crate) queues: usize,
@@ -101,7 +103,7 @@ pub(super) fn plan<'a>(
         parking,
         evicted,
         is_blocked: is_idle && !seen.is_window_full,
-        is_starving: is_idle || (seen.lacks_batch && !seen.fills_rate),
+        is_starving: (is_idle && !seen.can_steal) || (seen.lacks_batch && !seen.fills_rate),
         wants_writes: is_idle || seen.seeks_tenants,
         sweep_at: now + interval + PER_ITEM * u32::try_from(items).unwrap_or(u32::MAX),
     }
@@ -171,6 +173,7 @@ mod tests {
             (200, Observation { is_throttled: true, ..idle() }, (0, false, false)),
             (100, Observation::default(), (90, false, false)),
             (100, idle(), (90, true, false)),
+            (100, Observation { can_steal: true, ..idle() }, (90, false, false)),
             (100, Observation { lacks_batch: true, ..Observation::default() }, (90, true, false)),
         ];
         for (row, (window, seen, expected)) in rows.into_iter().enumerate() {

@@ -63,6 +63,7 @@ impl SourceLoop {
             shard.sweep(&mut seen.sweep);
             seen.is_throttled |= shard.driver.needs_permit && !is_probing;
             seen.lacks_batch |= may_grow && shard.lacks_batch(cell.waiting());
+            seen.can_steal |= may_grow && shard.has_work_to_steal(cell.waiting(), now);
             drop(shard);
             if has_loaded {
                 cell.notify();
