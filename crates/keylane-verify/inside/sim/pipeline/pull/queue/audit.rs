@@ -62,9 +62,7 @@ impl Queue {
 
     /// Whether the engine is ending its epoch, and where an operator wants it to continue.
     pub(crate) fn pending_restart(&self) -> Option<Option<keylane_source::SeekTo>> {
-        // If a shard has seen the lease expire, one step can suspend, resume and restart the epoch.
-        let has_expired = self.reading().is_some_and(|it| it.epoch.phase() == Phase::Expired);
-        if self.suspended_epoch().is_some() || (has_expired && self.lease.is_some()) {
+        if self.suspended_epoch().is_some() {
             return Some(None);
         }
         Some(self.reading()?.restart.as_ref()?.seek)
