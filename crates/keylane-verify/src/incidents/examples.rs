@@ -36,6 +36,7 @@ const EXAMPLES: &[fn() -> Scenario] = &[
     poison_through_rebalances,
     tenant_is_down_through_rebalances,
     outage_through_rebalances,
+    rebalance_delays_the_crash_mark,
 ];
 
 /// Seed 1 is the first one.
@@ -189,6 +190,10 @@ fn expired_lease() -> Scenario {
 fn rebalance_outlasts_the_lease() -> Scenario {
     let incidents = [Incident::new(What::LongRebalance, Who::All, 10..62)];
     Scenario { latency: 500 * MS, ..service(incidents) }
+}
+
+fn rebalance_delays_the_crash_mark() -> Scenario {
+    service([Incident::new(What::LongRebalance, Who::All, 0..40)])
 }
 
 /// `give_up_after` is twice the length of an epoch. As an option, it excuses no dead letter.

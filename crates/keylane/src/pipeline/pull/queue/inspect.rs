@@ -143,7 +143,8 @@ impl Queue {
         }
         let pending =
             self.commits.committer().pending_since().map(|at| now.saturating_duration_since(at));
-        if let Some(waited) = pending.filter(|waited| *waited >= SLOW_COMMIT) {
+        let overdue = pending.filter(|waited| *waited >= SLOW_COMMIT);
+        if let Some(waited) = overdue {
             let what = format!("{id}: no response to its commit");
             problems.push(problem(ProblemKind::Commits, what).lasting(waited));
         }
@@ -157,6 +158,10 @@ impl Queue {
         {
             let what = format!("{id}: commits have failed {failures} times: {error}");
             problems.push(problem(ProblemKind::Commits, what));
+        }
+        if (overdue.is_some() || self.commits.committer().failures() > 0) && self.waits_for_mark() {
+            let what = format!("{id}: its messages wait for a commit that `isolate_crashes` needs");
+            problems.push(problem(ProblemKind::Queue, what));
         }
     }
 
