@@ -145,9 +145,16 @@ impl Judge<'_> {
     fn repeats_nothing_after_a_long_rebalance(&self) -> Verdict {
         let applies =
             matches!(self.scenario.incidents[..], [Incident { what: What::LongRebalance, .. }]);
-        let repeated = self.run.records.iter().filter(|record| record.calls.len() > 1).count();
-        ensure(!applies || repeated == 0, || {
-            format!("{repeated} messages are repeated, although no other member had their queues")
+        // The rig enters a blocking listener at the end of its call, if the epoch is still open. Such
+        // a listener cannot be aborted, so a call without a result has never reached it.
+        let has_run = |record: &Record, before: Duration| {
+            self.scenario.is_async() || record.succeeded_at.is_some_and(|at| at <= before)
+        };
+        let is_repeated =
+            |it: &&Record| it.calls.iter().skip(1).any(|call| has_run(it, call.start));
+        let repeated = self.run.records.iter().find(is_repeated);
+        ensure(!applies || repeated.is_none(), || {
+            format!("{repeated:?} is repeated, although no other member had its queue")
         })
     }
 
