@@ -79,6 +79,7 @@ impl Simulation {
                 || process.has_letters()
                 // A future of an earlier epoch delays no commit.
                 || !world.desks[process.member.0 as usize].calls.is_empty()
+                || process.source_loop.expired_leases().next().is_some()
                 || !process.source_loop.restarts().is_empty();
             // A batch that lingers may be all that is left of a queue that was taken away: it is looked
             // at, and dropped, when its time comes.

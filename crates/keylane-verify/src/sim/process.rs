@@ -338,6 +338,9 @@ impl Process {
         }
         let polled = std::mem::replace(&mut self.polled, Ok(()));
         self.source.restarts = self.source_loop.restarts();
+        for queue in self.source_loop.expired_leases() {
+            self.source.allow_restart_if_proven(queue, now);
+        }
         let step = self.source_loop.step(&mut self.source, &mut self.events, polled, now);
         self.shared.reports.flush();
         self.note_ceilings(&mut self.world.lock());
@@ -352,6 +355,12 @@ impl Process {
             Step::BackOff(delay) => State::BackingOff(now + delay),
             Step::Close(timeout) => State::Closing(now + timeout),
         };
+        if self.stop_asked.is_none()
+            && self.source_loop.waits_for_withdrawal()
+            && self.world.lock().stops_at_withdrawal()
+        {
+            self.stop(Duration::from_secs(30));
+        }
     }
 
     /// Asks for a stop, as its user would.

@@ -30,6 +30,8 @@ pub(super) struct Service {
     backfills: bool,
     /// Half of the keys are postponed until the faults end.
     pub(super) postpones: bool,
+    /// Processes stop while a backlog waits for a withdrawal, which is too short for a random stop.
+    stops_at_withdrawals: bool,
 }
 
 /// What is observed of one process.
@@ -55,6 +57,7 @@ impl Plan {
             routing_errors_pass: random.chance(0.5) && self.per_message && !self.has_transactions,
             backfills: random.chance(0.1),
             postpones: random.chance(0.05) && self.orderly.is_none(),
+            stops_at_withdrawals: random.chance(0.15),
         };
         if self.service.routing_errors_pass && self.options.metadata_by_key == Some(true) {
             self.routes = true;
@@ -83,6 +86,10 @@ impl Plan {
 }
 
 impl World {
+    pub(super) fn stops_at_withdrawal(&mut self) -> bool {
+        self.plan.service.stops_at_withdrawals && self.fault(0.3)
+    }
+
     /// Gives a process that starts now the options of its release.
     pub(super) fn release(&mut self, member: MemberId, config: &mut Config) {
         let service = self.plan.service;

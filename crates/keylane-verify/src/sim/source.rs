@@ -65,6 +65,8 @@ struct Reading {
     told_end: Option<u64>,
     /// When its lease is renewed next.
     renew_at: Option<Instant>,
+    /// The end of its lease, if the last renewal proved continuous ownership.
+    proven_until: Option<Instant>,
 }
 
 /// The state of the engine's epoch, which decides whether a seek starts a new one.
@@ -217,6 +219,7 @@ impl SimSource {
             fetch_at: world.now,
             told_end: None,
             renew_at: world.plan.lease.map(|_| world.now),
+            proven_until: None,
         };
         let committed = look_up(world, queue, &mut reading);
         self.readings.insert(queue, reading);

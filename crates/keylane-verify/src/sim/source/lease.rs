@@ -1,5 +1,7 @@
 //! Membership leases, whose renewals can be late and can lack the proof of continuous ownership.
 
+use std::time::Instant;
+
 use keylane_source::{QueueId, SourceEvent};
 use keylane_testkit::guarantee::Event;
 
@@ -21,12 +23,21 @@ impl SimSource {
             reading.renew_at = (!world.calm).then(|| world.now + pause);
             let until = world.now + if world.calm { 1_000_000 * SECOND } else { lease };
             // A renewal without the proof costs as much as a lost lock.
-            let event = match world.fault(world.plan.faults.lock_lost) {
-                true => SourceEvent::lease(queue, until),
-                false => SourceEvent::continuous_lease(queue, until),
+            reading.proven_until = (!world.fault(world.plan.faults.lock_lost)).then_some(until);
+            let event = match reading.proven_until {
+                Some(_) => SourceEvent::continuous_lease(queue, until),
+                None => SourceEvent::lease(queue, until),
             };
             world.trace.line(|| format!("{:?} hears {event:?}", self.member));
             events.push(event);
+        }
+    }
+
+    /// An expired epoch may restart without a lookup only while this source's proof is valid.
+    pub(in crate::sim) fn allow_restart_if_proven(&mut self, queue: QueueId, now: Instant) {
+        let proven_until = self.readings.get(&queue).and_then(|reading| reading.proven_until);
+        if proven_until.is_some_and(|until| now < until) {
+            self.restarts.entry(queue).or_insert(None);
         }
     }
 

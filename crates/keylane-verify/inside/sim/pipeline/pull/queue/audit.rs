@@ -62,10 +62,18 @@ impl Queue {
 
     /// Whether the engine is ending its epoch, and where an operator wants it to continue.
     pub(crate) fn pending_restart(&self) -> Option<Option<keylane_source::SeekTo>> {
-        if self.suspended_epoch().is_some() {
-            return Some(None);
-        }
         Some(self.reading()?.restart.as_ref()?.seek)
+    }
+
+    /// Whether the source thread or a shard has seen its epoch's lease expire.
+    pub(crate) fn has_expired_lease(&self) -> bool {
+        let has_expired = self.epoch().is_some_and(|epoch| epoch.phase() == Phase::Expired);
+        self.suspended_epoch().is_some() || (has_expired && self.lease.is_some())
+    }
+
+    /// Whether fetched messages wait for a commit that withdraws the stored list.
+    pub(crate) fn waits_for_withdrawal(&self) -> bool {
+        self.commits.is_withdrawing() && self.reading().is_some_and(|it| it.backlog.len() > 0)
     }
 
     /// The end that its lag is computed from, while it is read.

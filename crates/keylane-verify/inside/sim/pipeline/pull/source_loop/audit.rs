@@ -98,6 +98,14 @@ impl SourceLoop {
         self.queues.iter().filter_map(|queue| Some((queue.id, queue.pending_restart()?))).collect()
     }
 
+    pub(crate) fn expired_leases(&self) -> impl Iterator<Item = QueueId> {
+        self.queues.iter().filter(|queue| queue.has_expired_lease()).map(|queue| queue.id)
+    }
+
+    pub(crate) fn waits_for_withdrawal(&self) -> bool {
+        self.queues.iter().any(|queue| queue.waits_for_withdrawal())
+    }
+
     /// G7: what waits although a worker `is_idle` and no limit is near; and the number of the step.
     pub(crate) fn starved(&self, is_idle: bool, steals: bool) -> (Vec<String>, u64) {
         let (mut starved, config) = (Vec::new(), &self.config);
