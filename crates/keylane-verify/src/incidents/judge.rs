@@ -147,11 +147,8 @@ impl Judge<'_> {
             matches!(self.scenario.incidents[..], [Incident { what: What::LongRebalance, .. }]);
         // The rig enters a blocking listener at the end of its call, if the epoch is still open. Such
         // a listener cannot be aborted, so a call without a result has never reached it.
-        let has_run = |record: &Record, before: Duration| {
-            self.scenario.is_async() || record.succeeded_at.is_some_and(|at| at <= before)
-        };
         let is_repeated =
-            |it: &&Record| it.calls.iter().skip(1).any(|call| has_run(it, call.start));
+            |it: &&Record| it.successes > 1 || (self.scenario.is_async() && it.calls.len() > 1);
         let repeated = self.run.records.iter().find(is_repeated);
         ensure(!applies || repeated.is_none(), || {
             format!("{repeated:?} is repeated, although no other member had its queue")

@@ -35,6 +35,7 @@ pub(super) struct Record {
     /// The end of its first successful call.
     pub(super) succeeded_at: Option<Duration>,
     pub(super) dead_lettered_at: Option<Duration>,
+    pub(super) successes: u32,
     pub(super) failures: u32,
     /// It was in a mixed batch with a message that was slow or hung.
     pub(super) was_in_slow_batch: bool,
@@ -163,6 +164,7 @@ impl World {
     pub(super) fn record_success(&mut self, number: u32) {
         let record = &mut self.records[number as usize];
         record.succeeded_at.get_or_insert(self.now);
+        record.successes += 1;
         let (queue, offset) = (&self.queues[record.queue as usize], record.offset);
         let key = self.successes.entry((record.tenant, record.key)).or_default();
         let last = std::mem::replace(&mut key.last, offset);

@@ -33,7 +33,7 @@ impl SimSource {
         }
     }
 
-    /// An expired epoch may restart without a lookup only while this source's proof is valid.
+    /// While this source's proof is valid, an expired epoch may resume and restart in the next step.
     pub(in crate::sim) fn allow_restart_if_proven(&mut self, queue: QueueId, now: Instant) {
         let proven_until = self.readings.get(&queue).and_then(|reading| reading.proven_until);
         if proven_until.is_some_and(|until| now < until) {
