@@ -87,7 +87,8 @@ pub struct Problem {
 pub enum ProblemKind {
     /// The source as a whole.
     Source,
-    /// A queue is not read: it ended with an error, or waits for its lock or its committed offset.
+    /// A queue is not read: it ended with an error, or waits for its lock, its committed offset or the
+    /// commit of its crash record.
     Queue,
     /// Head-of-line blocking: one message stalls a queue.
     Standstill,

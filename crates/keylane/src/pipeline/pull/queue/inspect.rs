@@ -141,26 +141,31 @@ impl Queue {
             let what = format!("{id}: {PAUSED}");
             problems.push(problem(ProblemKind::Paused, what).lasting(lasting));
         }
-        let pending =
-            self.commits.committer().pending_since().map(|at| now.saturating_duration_since(at));
-        let overdue = pending.filter(|waited| *waited >= SLOW_COMMIT);
-        if let Some(waited) = overdue {
-            let what = format!("{id}: no response to its commit");
-            problems.push(problem(ProblemKind::Commits, what).lasting(waited));
-        }
+        self.commit_problems(now, problems);
         if let Some((what, lasting)) =
             self.reading().and_then(|it| it.account.stall.problem(now, after))
         {
             problems.push(problem(ProblemKind::Standstill, what.to_owned()).lasting(lasting));
         }
-        if let (failures @ 1.., Some(error)) =
-            (self.commits.committer().failures(), self.commits.committer().last_error())
-        {
+    }
+
+    /// Adds slow or failing commits, and says if they keep messages from starting.
+    fn commit_problems(&self, now: Instant, problems: &mut Vec<Problem>) {
+        let (id, committer) = (self.id, self.commits.committer());
+        let problem = |kind, what| Problem::new(kind, Some(id), what);
+        let pending = committer.pending_since().map(|at| now.saturating_duration_since(at));
+        let overdue = pending.filter(|waited| *waited >= SLOW_COMMIT);
+        if let Some(waited) = overdue {
+            let what = format!("{id}: no response to its commit");
+            problems.push(problem(ProblemKind::Commits, what).lasting(waited));
+        }
+        if let (failures @ 1.., Some(error)) = (committer.failures(), committer.last_error()) {
             let what = format!("{id}: commits have failed {failures} times: {error}");
             problems.push(problem(ProblemKind::Commits, what));
         }
-        if (overdue.is_some() || self.commits.committer().failures() > 0) && self.waits_for_mark() {
-            let what = format!("{id}: its messages wait for a commit that `isolate_crashes` needs");
+        let is_delayed = overdue.is_some() || committer.failures() > 0;
+        if is_delayed && self.is_mark_pending() && self.waits_for_mark() {
+            let what = format!("{id}: waits for the commit of its crash record; check the broker");
             problems.push(problem(ProblemKind::Queue, what));
         }
     }
