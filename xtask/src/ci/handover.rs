@@ -24,7 +24,7 @@ pub(super) fn run(_: Depth) -> Ended<Done> {
             let stage = format!("handover-{}", broker.name());
             on_new_broker(&stage, Place::usual(broker), |running, _| {
                 let arguments = ["peers", broker.name(), "--what", "handover"];
-                let mut peers = program(&folder.path().join("debug/xtask-engine"), &arguments);
+                let mut peers = program(&folder.path().join("release/xtask-engine"), &arguments);
                 peers.env(variable(running), &running.address);
                 let shown = "cargo xtask ci --only handover".to_owned();
                 Report::capture(peers, shown, LIMIT)?.save(&report_file(broker))
@@ -42,14 +42,13 @@ pub(crate) fn report_file(broker: Broker) -> PathBuf {
     target_folder().join(format!("ci/handover-{}.txt", broker.name()))
 }
 
-/// Builds into a folder of its own, where no other build replaces the program. Calls sleep, so an
-/// unoptimized build is enough.
+/// Builds into a folder of its own, where no other build replaces the program. Unoptimized members
+/// would saturate two cores, and delay the brokers' replies by seconds.
 fn build() -> Ended<TempDir> {
     let folder = TempDir::new_in(target_folder());
     let folder = folder.map_err(|error| Failure::other("create a folder", error))?;
-    // With an example, Cargo chooses the features of `cargo test --workspace` and reuses its libraries.
-    let mut build = cargo(&["build", "--locked", "--workspace", "--example", "hello"]);
-    build.args(["--bin", "xtask-engine", "--features", "xtask-engine/kafka,xtask-engine/rocketmq"]);
+    let mut build = cargo(&["build", "--locked", "--release", "--package", "xtask-engine"]);
+    build.args(["--features", "kafka,rocketmq"]);
     build.env("CARGO_TARGET_DIR", folder.path()).env("CARGO_BUILD_BUILD_DIR", target_folder());
     must_pass(build).map(|()| folder)
 }

@@ -28,7 +28,6 @@ use crate::brokers::Broker;
 use crate::outcome::{Ended, Failure, say};
 use case::Case;
 use launcher::Launcher;
-use machine::Cores;
 pub(crate) use member::{GroupMemberFlags, run as run_member};
 use script::Measured;
 use topic::Topic;
@@ -79,26 +78,18 @@ fn run_overlapped(launcher: &Launcher, cases: &[Case]) -> Ended<Vec<Run>> {
         }
         (index, Run { case, measured })
     };
-    // An unoptimized member with tenants uses over half a core, so those cases run alone.
-    let (alone, mut together): (Vec<_>, Vec<_>) =
-        (0..cases.len()).partition(|&index| cases[index].has_tenants());
-    together.sort_by_key(|&index| Reverse(script::expected_duration(&cases[index])));
+    let mut order: Vec<_> = (0..cases.len()).collect();
+    order.sort_by_key(|&index| Reverse(script::expected_duration(&cases[index])));
 
-    let cores = Cores::share(launcher.logs())?;
     let mut runs: Vec<_> = thread::scope(|scope| {
         let mut running = Vec::new();
-        for index in together {
+        for index in order {
             running.push(scope.spawn(move || run(index)));
             machine::wait_for_room(|| running.iter().filter(|it| !it.is_finished()).count());
         }
         let runs = running.into_iter().map(|thread| thread.join());
         runs.map(|run| run.unwrap_or_else(|panic| resume_unwind(panic))).collect()
     });
-    drop(cores);
-    for index in alone {
-        let _cores = Cores::reserve(launcher.logs())?;
-        runs.push(run(index));
-    }
     runs.sort_by_key(|(index, _)| *index);
     Ok(runs.into_iter().map(|(_, run)| run).collect())
 }

@@ -1,44 +1,17 @@
 //! Keeps the cases from overloading the machine, on which their times would mean nothing.
 
-use std::fs::{self, File};
 use std::panic::resume_unwind;
-use std::path::Path;
 use std::time::{Duration, Instant};
-use std::{io, thread};
-
-use crate::outcome::{Ended, Failure};
+use std::{fs, thread};
 
 /// Leaves room for the members that running cases have yet to start.
 const BUSY_PERCENT_MAX: u64 = 65;
 const SAMPLE: Duration = Duration::from_secs(1);
 /// Up to this many cases start after [`PATIENCE`] even without room: other programs may keep the machine
 /// busy indefinitely. Only Linux reports its load here; elsewhere they start without that wait.
-const CASES_MIN: usize = 8;
-/// Outlasts most cases with 20 ms calls, three of which fill two cores.
+const CASES_MIN: usize = 4;
+/// Outlasts most cases with 20 ms calls, which need the most CPU.
 const PATIENCE: Duration = Duration::from_secs(8);
-
-/// A claim on the cores. It is a file lock, because each broker's cases have their own process.
-pub(super) struct Cores {
-    _lock: File,
-}
-
-impl Cores {
-    pub(super) fn share(folder: &Path) -> Ended<Self> {
-        Self::claim(folder, File::lock_shared)
-    }
-
-    /// Waits until no other case runs.
-    pub(super) fn reserve(folder: &Path) -> Ended<Self> {
-        Self::claim(folder, File::lock)
-    }
-
-    fn claim(folder: &Path, lock: fn(&File) -> io::Result<()>) -> Ended<Self> {
-        let path = folder.join("cores.lock");
-        let locked =
-            File::create(&path).and_then(|file| lock(&file).map(|()| Self { _lock: file }));
-        locked.map_err(|error| Failure::other(format!("lock {}", path.display()), error))
-    }
-}
 
 /// Waits until the cores have room for another case. `running` counts those that have not ended.
 pub(super) fn wait_for_room(running: impl Fn() -> usize) {
