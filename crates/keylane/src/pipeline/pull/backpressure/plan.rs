@@ -9,7 +9,7 @@ use keylane_source::QueueId;
 
 use super::account::Account;
 use super::budget::{Budget, Parked, Used};
-use super::policy::Policy;
+use super::policy::{PARKING_INTERVAL, Policy};
 use crate::pipeline::shard::{Backlogs, Sweep};
 
 /// The longest wait for the source while messages wait for budget: slow calls release it one by one.
@@ -97,7 +97,11 @@ pub(super) fn plan<'a>(
         }
     }
 
-    let interval = policy.sweep_interval.unwrap_or_default();
+    let mut interval = policy.sweep_interval.unwrap_or_default();
+    if after.parked_bytes() == budget.parked_bytes() {
+        // Just below the source thread's wait, so that its next step sweeps again.
+        interval = interval.max(SCARCE - PARKING_INTERVAL);
+    }
     let items = seen.sweep.visited + policy.shards + seen.queues;
     Plan {
         parking,
@@ -145,20 +149,22 @@ fn occupies_reserves(account: &Account, found: &Backlogs, budget: &Budget) -> bo
 mod tests {
     use super::*;
     use crate::config::Config;
+    use crate::time::Clock;
 
     /// Plans for a queue that has filled its `window`, with 90 messages behind their key. Returns the
     /// plan, and how many it parks.
-    fn plan_for(window: usize, mut seen: Observation) -> (Plan, usize) {
+    fn plan_for(window: usize, mut seen: Observation, now: Instant) -> (Plan, usize) {
         let policy = Policy::new(&Config { in_flight_max: 200, ..Config::default() });
         let mut budget = Budget::new(Used { messages: 200, bytes: 1 << 20 }, 200);
         let mut account = Account::new(policy.span);
         budget.resize(window, std::iter::once(account.used));
         while budget.granting(&mut account.used).admit(1).is_ok() {}
-        seen.sweep.epochs.entry(1).or_default().resident.messages = 90;
+        let resident = &mut seen.sweep.epochs.entry(1).or_default().resident;
+        (resident.messages, resident.bytes) = (90, 90);
         seen.is_window_full = budget.is_narrowed();
         let id = QueueId::new("plan", 0);
         let queue = SweptQueue { id, slot: 0, epoch: 1, account: &account, has_budget: true };
-        let plan = plan(&policy, &budget, &seen, std::iter::once(queue), crate::time::Clock.now());
+        let plan = plan(&policy, &budget, &seen, std::iter::once(queue), now);
         let parked = plan.parking.iter().map(|(_, parked)| parked.messages()).sum();
         (plan, parked)
     }
@@ -177,8 +183,19 @@ mod tests {
             (100, Observation { lacks_batch: true, ..Observation::default() }, (90, true, false)),
         ];
         for (row, (window, seen, expected)) in rows.into_iter().enumerate() {
-            let (plan, parked) = plan_for(window, seen);
+            let (plan, parked) = plan_for(window, seen, Clock.now());
             assert_eq!((parked, plan.is_starving, plan.is_blocked), expected, "row {row}");
         }
+    }
+
+    #[test]
+    fn a_sweep_that_parks_messages_is_followed_sooner() {
+        let delay = |has_idle_worker| {
+            let now = Clock.now();
+            let (plan, parked) =
+                plan_for(200, Observation { has_idle_worker, ..Observation::default() }, now);
+            (parked, (plan.sweep_at - now).as_millis())
+        };
+        assert_eq!([true, false].map(delay), [(90, 1), (0, 4)]);
     }
 }
