@@ -49,8 +49,8 @@ jobs:
       fail-fast: false
       matrix:
         stages:
-          - site,deploy,deny,advisories,semver
-          - planted,readme,loom,instructions,memcheck
+          - docs,site,deploy,deny,advisories,semver
+          - planted,flow-control,readme,loom,instructions,memcheck
           - kafka-tls,kafka-acls,kafka-expiry,kafka-restarts
           - kafka-faults,kafka-recovery,kafka-chaos
           - rocketmq-5.3-secure,rocketmq-5.3-proxy

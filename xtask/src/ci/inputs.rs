@@ -16,7 +16,7 @@ const NONE: Stages = Only("");
 
 /// These read the whole repository, whatever the rules say.
 const ALWAYS: &str = "format,tidy,clippy,docs,test,compat,scenarios,systems";
-const SIMULATOR: Stages = Only("sim,saturation,planted,loom,instructions,fresh-seeds");
+const SIMULATOR: Stages = Only("sim,flow,saturation,planted,loom,instructions,fresh-seeds");
 /// The simulator is not among the exceptions: it includes the defaults of the service and the forwarder.
 const ABOVE_ADAPTORS: Stages = AllBut(
     "loom,instructions,memcheck,-faults,-secure,chaos,kafka-tls,kafka-acls,kafka-expiry,\
@@ -25,6 +25,7 @@ const ABOVE_ADAPTORS: Stages = AllBut(
 
 /// By the start of the path. The first match applies.
 const RULES: &[(&str, Stages)] = &[
+    (".ci/", NONE),
     (".github/", NONE),
     ("deny.toml", Only("deny,advisories")),
     ("docs/databases.md", Only("site,receivers,pipeline,bank")),
@@ -36,6 +37,7 @@ const RULES: &[(&str, Stages)] = &[
     ("docs/upgrading.md", Only("site,semver,kafka-shared,kafka-state,proxy,upgrade")),
     ("docs/", Only("site,pages,dist,deploy,receivers,prometheus,pipeline")),
     ("benches/instructions/", Only("instructions,benches")),
+    ("benches/peers/decaton/", NONE),
     ("benches/peers/", Only("rocketmq,handover")),
     ("benches/postgres/", Only("benches,bank")),
     ("benches/results/", NONE),
@@ -45,7 +47,7 @@ const RULES: &[(&str, Stages)] = &[
     ("crates/example-bank/", Only("bank")),
     ("crates/keylane-docs/", Only("examples,pages")),
     ("crates/keylane-fuzz/", Only("fuzz")),
-    ("crates/keylane-verify/goals.tsv", Only("sim,saturation")),
+    ("crates/keylane-verify/goals.tsv", Only("sim,flow,saturation")),
     ("crates/keylane-verify/", SIMULATOR),
     // The adaptors' tests include the engine's crash scenarios.
     ("crates/keylane/tests/", Only("shared,kfake,oldest")),
@@ -54,13 +56,13 @@ const RULES: &[(&str, Stages)] = &[
     ("crates/keylane-kafka/tests/", Only("kafka,chaos,oldest")),
     (
         "crates/keylane-kafka/",
-        AllBut("rocketmq,sim,saturation,planted,loom,instructions,crash,readme"),
+        AllBut("rocketmq,sim,flow,saturation,planted,loom,instructions,crash,readme"),
     ),
     ("crates/keylane-rocketmq/tests/faults/", Only("rocketmq-mock")),
     ("crates/keylane-rocketmq/tests/", Only("rocketmq,benches")),
     (
         "crates/keylane-rocketmq/",
-        AllBut("kafka,pipeline,sim,saturation,planted,loom,instructions,memcheck"),
+        AllBut("kafka,pipeline,sim,flow,saturation,planted,loom,instructions,memcheck"),
     ),
     ("crates/keylane-service/benches/", Only("benches")),
     ("crates/keylane-service/tests/", Only("browser")),
@@ -87,7 +89,7 @@ const RULES: &[(&str, Stages)] = &[
     ("xtask/src/ci/publish.rs", Only("publish,packaged")),
     ("xtask/src/ci/record.rs", NONE),
     ("xtask/src/ci/semver.rs", Only("semver")),
-    ("xtask/src/ci/sim.rs", Only("sim,saturation,fresh-seeds")),
+    ("xtask/src/ci/sim.rs", Only("sim,flow,saturation,fresh-seeds")),
     ("xtask/src/ci/systems.rs", Only("systems")),
     ("xtask/src/ci/tests.rs", NONE),
     ("xtask/src/dist", Only("dist,deploy")),

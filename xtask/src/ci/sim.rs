@@ -1,5 +1,5 @@
 //! The simulator. CI runs the seeds that have found something and a fixed range of others, so that what
-//! fails was broken by the change; and the schedule, which must stay near the best one.
+//! fails was broken by the change. The release check adds the targets for scheduling and flow control.
 
 use super::{Depth, Done};
 use crate::outcome::Ended;
@@ -11,26 +11,38 @@ use crate::sim::{
 const SEEDS: u64 = 1_000;
 /// The same with incidents. The first ones are the fixed scenarios.
 const INCIDENT_SEEDS: u64 = 200;
+/// The plain loop's seeds in the release check.
+const RELEASE_LOOP_SEEDS: u64 = 200;
 
 pub(super) fn run(depth: Depth) -> Ended<Done> {
     simulate(&SimFlags { corpus: true, ..SimFlags::default() })?;
-    simulate(&SimFlags { schedule: true, ..SimFlags::default() })?;
-    let (downstream, factor) = match depth {
-        Depth::Short => (simulate(&SimFlags { downstream: true, ..SimFlags::default() }), 1),
-        Depth::Deep => (check_downstream(1, "", Baseline::Compare), 2),
-        Depth::Full => (check_downstream(3, "", Baseline::Compare), 5),
+    // The multiple of the fixed seeds, and the seeds of each check against a simulated service.
+    let (factor, service_seeds) = match depth {
+        Depth::Short => (1, None),
+        Depth::Deep => (2, Some(1)),
+        Depth::Full => (5, Some(3)),
     };
     for (incidents, seeds) in [(false, SEEDS), (true, INCIDENT_SEEDS)] {
         let (seed, seeds) = (Some(1), Some(seeds * factor));
         simulate(&SimFlags { seed, seeds, incidents, ..SimFlags::default() })?;
     }
-    let seeds = if depth >= Depth::Deep { PLAIN_LOOP_SEEDS } else { 200 };
-    check_plain_loop(seeds, Baseline::Compare)?;
-    // Last, so that a missed target does not hide the other results.
-    downstream.map(|()| Done::Passed)
+    if let Some(seeds) = service_seeds {
+        simulate(&SimFlags { schedule: true, ..SimFlags::default() })?;
+        check_plain_loop(PLAIN_LOOP_SEEDS, Baseline::Compare)?;
+        check_downstream(seeds, "", Baseline::Compare)?;
+    }
+    Ok(Done::Passed)
 }
 
-/// The part of the long form that a release needs: saturated endpoints with calls of 200 ms.
+/// The cheaper part of the long form's performance checks. A missed target does not hide the others.
+pub(super) fn flow(_: Depth) -> Ended<Done> {
+    let schedule = simulate(&SimFlags { schedule: true, ..SimFlags::default() });
+    let downstream = simulate(&SimFlags { downstream: true, ..SimFlags::default() });
+    let plain_loop = check_plain_loop(RELEASE_LOOP_SEEDS, Baseline::Compare);
+    schedule.and(downstream).and(plain_loop).map(|()| Done::Passed)
+}
+
+/// The slow part of the long form that a release needs: saturated endpoints with calls of 200 ms.
 pub(super) fn saturation(_: Depth) -> Ended<Done> {
     check_downstream(1, "× 200 ms", Baseline::Compare).map(|()| Done::Passed)
 }

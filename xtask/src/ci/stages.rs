@@ -85,7 +85,6 @@ const STAGES: &[Stage] = &[
     stage(Quick, "format", "cargo fmt --check", code::format),
     stage(Quick, "tidy", "rules that no other tool checks", code::tidy),
     background(Quick, "clippy", "lints, warnings denied", code::clippy),
-    background(Quick, "docs", "documentation, warnings denied", code::docs),
     stage(Quick, "test", "the README's test command", tests::run),
     stage(Quick, "compat", "programs and names of the releases", compat::run),
     stage(Quick, "scenarios", "the long tests, which cargo test ignores", scenarios::run),
@@ -101,6 +100,7 @@ const STAGES: &[Stage] = &[
     background(Short, "sim", "the simulator: the corpus, and fixed seeds", sim::run),
     background(Short, "publish", "the crates as they would be published", publish::run),
     background(Release, "deny", "licences, bans, sources", deny::run),
+    background(Release, "docs", "documentation, warnings denied", code::docs),
     background(Release, "site", "the documentation site", site::run),
     background(Release, "semver", "the public API against the releases", semver::run),
     background(Release, "packaged", "each crate, compiled from its package", |_| {
@@ -109,6 +109,7 @@ const STAGES: &[Stage] = &[
     background(Release, "planted faults", "each is found", planted::run),
     background(Release, "loom", "models of what threads share", loom::run),
     background(Release, "instructions", "counts against the baseline", instructions::run),
+    background(Release, "flow-control", "the schedule, services and the plain loop", sim::flow),
     background(Release, "saturation", "the adaptive limit against its goals", sim::saturation),
     background(Release, "features", "each Cargo feature alone", features::run),
     stage(Release, "memcheck", "memory shared with C code", memcheck::run),
