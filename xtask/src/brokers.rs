@@ -16,7 +16,7 @@ use crate::outcome::{Ended, Failure, say};
 
 pub use kafka::Tls;
 pub use kafka::cluster::{KafkaCluster, KafkaNode};
-pub use maven::{grpc_peer, jars, peers};
+pub use maven::{decaton_peer, grpc_peer, jars, peers};
 pub use ports::free_ports;
 pub use rocketmq::{RocketmqJars, Secure, check_loopback, grpc_address};
 

@@ -9,6 +9,8 @@
 
 #[cfg(any(feature = "kafka", feature = "rocketmq"))]
 mod contest;
+#[cfg(feature = "kafka")]
+mod decaton;
 #[cfg(feature = "rocketmq")]
 mod fifo;
 #[cfg(any(feature = "kafka", feature = "rocketmq"))]
@@ -48,7 +50,7 @@ use windows::{Schedule, Windows};
 pub(crate) use handover::{GroupMemberFlags, run_member as run_group_member};
 pub(crate) use member::{MemberFlags, run as run_member};
 
-/// Compares Keylane with Parallel Consumer or RocketMQ's Java client on the same broker
+/// Compares Keylane with Parallel Consumer, Decaton or RocketMQ's Java client on the same broker
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_STATUS)]
 pub(crate) struct PeersFlags {
@@ -63,8 +65,8 @@ pub(crate) struct PeersFlags {
     /// The number of runs per client; the table shows medians [default: 3, with --quick 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=20))]
     pub(crate) rounds: Option<u32>,
-    /// With --what speed or fifo, starts each client once and warms it up; each round is then a window
-    /// of this length [default: a new process per round, which understates a JVM]
+    /// With --what speed, decaton or fifo, starts each client once and warms it up; each round is then
+    /// a window of this length [default: a new process per round, which understates a JVM]
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..=60))]
     pub(crate) window: Option<u32>,
     /// The time from the first message to the first window [default: as long as a window]
@@ -93,6 +95,8 @@ pub(crate) enum Compared {
     Isolation,
     /// Speed of the webhook service at its defaults, with JSON keys and tenants (Kafka only)
     Service,
+    /// Speed beside LINE's Decaton (Kafka only)
+    Decaton,
     /// Speed beside the gRPC client's FIFO accelerator, on a temporary cluster (RocketMQ only)
     Fifo,
     /// Repeats and pauses at stops, joins and kills, beside the broker's usual client; one round
@@ -173,11 +177,13 @@ pub(crate) fn run(flags: &PeersFlags) -> Ended {
     if !flags.cases.is_empty() && !matches!(flags.what, Compared::Speed | Compared::Handover) {
         return Err(Failure::usage("--cases needs --what speed or handover"));
     }
-    if flags.window.is_some() && !matches!(flags.what, Compared::Speed | Compared::Fifo) {
-        return Err(Failure::usage("--window needs --what speed or fifo"));
+    let has_windows = matches!(flags.what, Compared::Speed | Compared::Decaton | Compared::Fifo);
+    if flags.window.is_some() && !has_windows {
+        return Err(Failure::usage("--window needs --what speed, decaton or fifo"));
     }
     let arena = match flags.what {
         Compared::Speed => arena(flags.broker)?,
+        Compared::Decaton => decaton_arena(flags.broker)?,
         Compared::Fifo => fifo_arena(flags.broker)?,
         Compared::Service => service_arena(flags.broker)?,
         Compared::Latency | Compared::Kill | Compared::Isolation => return run_on_kafka(flags),
@@ -348,6 +354,16 @@ fn arena(broker: Broker) -> Ended<Box<dyn Arena>> {
         #[cfg(not(all(feature = "kafka", feature = "rocketmq")))]
         missing => Err(crate::again::with(missing.name())),
     }
+}
+
+fn decaton_arena(broker: Broker) -> Ended<Box<dyn Arena>> {
+    if broker != Broker::Kafka {
+        return Err(Failure::usage("--what decaton needs kafka"));
+    }
+    #[cfg(feature = "kafka")]
+    return Ok(Box::new(decaton::open(&contest::address(broker)?)));
+    #[cfg(not(feature = "kafka"))]
+    Err(crate::again::with("kafka"))
 }
 
 fn fifo_arena(broker: Broker) -> Ended<Box<dyn Arena>> {

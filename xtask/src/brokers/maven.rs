@@ -42,6 +42,11 @@ pub fn grpc_peer() -> Result<String, String> {
     compile("rocketmq-grpc")
 }
 
+/// Compiles the Decaton peer, and returns its class path. It has its own version of Kafka's client.
+pub fn decaton_peer() -> Result<String, String> {
+    compile("decaton")
+}
+
 fn compile(name: &str) -> Result<String, String> {
     let project = crate::folders::root().join("benches/peers").join(name);
     let sources = sources(&project).map_err(|error| format!("{}: {error}", project.display()))?;

@@ -17,7 +17,7 @@ use crate::outcome::{Ended, Failure};
 pub(super) const JAVA: &str = "Confluent Parallel Consumer, KEY";
 pub(super) const OURS: &str = "Keylane, key-sharded";
 pub(super) const PARTITIONS: u32 = 8;
-const KEYS: u32 = 1_000;
+pub(super) const KEYS: u32 = 1_000;
 /// The top key of a thousand has 13 % of the messages.
 const SKEW: f64 = 1.0;
 const PAYLOAD: [u8; 100] = [b'x'; 100];
@@ -80,18 +80,23 @@ impl Arena for Kafka {
         if contestant == OURS {
             return contest::keylane(Broker::Kafka, &self.servers, Mode::KeySharded, entry);
         }
-        let Entry { setting, topic, group, within } = entry;
-        let mut java = Command::new("java");
-        java.args(["-cp", class_path, "peer.ParallelPeer", &self.servers, topic, group]);
-        java.args([setting.messages.to_string(), setting.threads.to_string()]);
-        java.args([setting.work.as_micros().to_string(), within.as_secs().to_string()]);
-        java
+        self.java("peer.ParallelPeer", entry, class_path)
     }
 }
 
 impl Kafka {
     pub(super) fn servers(&self) -> &str {
         &self.servers
+    }
+
+    /// Runs this class with the arguments that every Java peer takes.
+    pub(super) fn java(&self, class: &str, entry: &Entry<'_>, class_path: &str) -> Command {
+        let Entry { setting, topic, group, within } = entry;
+        let mut java = Command::new("java");
+        java.args(["-cp", class_path, class, &self.servers, topic, group]);
+        java.args([setting.messages.to_string(), setting.threads.to_string()]);
+        java.args([setting.work.as_micros().to_string(), within.as_secs().to_string()]);
+        java
     }
 
     pub(super) fn empty_topic(&self, partitions: u32) -> Ended<String> {
