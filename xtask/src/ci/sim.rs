@@ -22,24 +22,29 @@ pub(super) fn run(depth: Depth) -> Ended<Done> {
         Depth::Deep => (2, Some(1)),
         Depth::Full => (5, Some(3)),
     };
-    for (incidents, seeds) in [(false, SEEDS), (true, INCIDENT_SEEDS)] {
-        let (seed, seeds) = (Some(1), Some(seeds * factor));
-        simulate(&SimFlags { seed, seeds, incidents, ..SimFlags::default() })?;
-    }
-    if let Some(seeds) = service_seeds {
-        simulate(&SimFlags { schedule: true, ..SimFlags::default() })?;
-        check_plain_loop(PLAIN_LOOP_SEEDS, Baseline::Compare)?;
-        check_downstream(seeds, "", Baseline::Compare)?;
-    }
-    Ok(Done::Passed)
+    let fixed =
+        [(false, SEEDS), (true, INCIDENT_SEEDS)].into_iter().try_for_each(|(incidents, seeds)| {
+            let (seed, seeds) = (Some(1), Some(seeds * factor));
+            simulate(&SimFlags { seed, seeds, incidents, ..SimFlags::default() })
+        });
+    let targets = service_seeds.map_or(Ok(()), |seeds| {
+        check_targets(check_downstream(seeds, "", Baseline::Compare), PLAIN_LOOP_SEEDS)
+    });
+    fixed.and(targets).map(|()| Done::Passed)
 }
 
-/// The cheaper part of the long form's performance checks. A missed target does not hide the others.
+/// The cheaper part of the long form's performance checks.
 pub(super) fn flow(_: Depth) -> Ended<Done> {
-    let schedule = simulate(&SimFlags { schedule: true, ..SimFlags::default() });
     let downstream = simulate(&SimFlags { downstream: true, ..SimFlags::default() });
-    let plain_loop = check_plain_loop(RELEASE_LOOP_SEEDS, Baseline::Compare);
-    schedule.and(downstream).and(plain_loop).map(|()| Done::Passed)
+    check_targets(downstream, RELEASE_LOOP_SEEDS).map(|()| Done::Passed)
+}
+
+/// Runs the other performance checks whatever the result of `downstream`, so that one missed target
+/// does not hide another.
+fn check_targets(downstream: Ended, loop_seeds: u64) -> Ended {
+    let schedule = simulate(&SimFlags { schedule: true, ..SimFlags::default() });
+    let plain_loop = check_plain_loop(loop_seeds, Baseline::Compare);
+    downstream.and(schedule).and(plain_loop)
 }
 
 /// The slow part of the long form that a release needs: saturated endpoints with calls of 200 ms.

@@ -100,7 +100,6 @@ const STAGES: &[Stage] = &[
     background(Short, "sim", "the simulator: the corpus, and fixed seeds", sim::run),
     background(Short, "publish", "the crates as they would be published", publish::run),
     background(Release, "deny", "licences, bans, sources", deny::run),
-    background(Release, "docs", "documentation, warnings denied", code::docs),
     background(Release, "site", "the documentation site", site::run),
     background(Release, "semver", "the public API against the releases", semver::run),
     background(Release, "packaged", "each crate, compiled from its package", |_| {
@@ -112,6 +111,7 @@ const STAGES: &[Stage] = &[
     background(Release, "flow-control", "the schedule, services and the plain loop", sim::flow),
     background(Release, "saturation", "the adaptive limit against its goals", sim::saturation),
     background(Release, "features", "each Cargo feature alone", features::run),
+    background(Release, "docs", "documentation, warnings denied", code::docs),
     stage(Release, "memcheck", "memory shared with C code", memcheck::run),
     stage(Release, "kafka-restarts", "the broker is killed", kafka::restarts),
     stage(Release, "kafka-upgrade", "from the latest release, and back", kafka::upgrade),
