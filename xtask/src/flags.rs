@@ -46,7 +46,7 @@ pub(crate) enum Task {
     /// Repeatedly kills a process that produces and consumes, and checks that nothing was lost
     Crash(Passed),
     Integration(IntegrationFlags),
-    /// Compares Keylane with Parallel Consumer or RocketMQ's Java client on the same broker
+    /// Compares Keylane with Parallel Consumer, Decaton or RocketMQ's Java client on the same broker
     Peers(Passed),
     Figures(FiguresFlags),
     Dist(DistFlags),

@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use super::kafka::{self, KEYS, Kafka, OURS, PARTITIONS};
+use super::kafka::{self, Kafka, OURS, PARTITIONS};
 use super::{Arena, Entry, Setting};
 use crate::brokers::{Broker, decaton_peer};
 use crate::outcome::{Ended, Failure};
@@ -11,6 +11,8 @@ use crate::outcome::{Ended, Failure};
 const DECATON: &str = "Decaton";
 /// Decaton has threads for each partition, so the totals are multiples of the partition count.
 const THREADS_PER_PARTITION: [u32; 2] = [2, 12];
+/// Decaton assigns each key to one thread. With 1,000 keys, 96 threads would get very uneven shares.
+const KEYS: u32 = 10_000;
 
 pub(super) struct Decaton {
     kafka: Kafka,

@@ -17,7 +17,7 @@ use crate::outcome::{Ended, Failure};
 pub(super) const JAVA: &str = "Confluent Parallel Consumer, KEY";
 pub(super) const OURS: &str = "Keylane, key-sharded";
 pub(super) const PARTITIONS: u32 = 8;
-pub(super) const KEYS: u32 = 1_000;
+const KEYS: u32 = 1_000;
 /// The top key of a thousand has 13 % of the messages.
 const SKEW: f64 = 1.0;
 const PAYLOAD: [u8; 100] = [b'x'; 100];

@@ -28,7 +28,7 @@ import org.apache.kafka.common.TopicPartition;
 public final class DecatonPeer {
   /**
    * Overwrites the start of each payload with its partition and offset. The tally needs both, and
-   * Decaton passes neither to a processor.
+   * a processor finds them only in the logging context, which is discarded here.
    */
   public static final class PositionStamp implements ConsumerInterceptor<byte[], byte[]> {
     @Override
