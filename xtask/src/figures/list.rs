@@ -45,6 +45,7 @@ pub(super) const MEASUREMENTS: &[Measurement] = &[
     local("async", TASKS, "sleep yield ready many"),
     local("tenants", TENANTS, "flood"),
     on(Kafka, "parallel-consumer", XTASK, "peers kafka --warm-up 20 --window 10 --cases even-1ms"),
+    on(Kafka, "decaton", XTASK, "peers kafka --what decaton --warm-up 20 --window 10"),
     on(Rocketmq, "java-client", XTASK, "peers rocketmq --warm-up 20 --window 10 --cases 4queues"),
     on(Kafka, "databases", DATABASES, "even zipf one-even one-zipf bad large"),
     on(Kafka, "service", SERVICE, "readme 1 once"),

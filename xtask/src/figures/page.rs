@@ -59,7 +59,7 @@ fn value(name: &str, reports: &Reports) -> Ended<String> {
         "flights" | "flights-locked" => tables::flights(output(name)),
         "async" => tables::task_per_key(output(name)),
         "tenants" => tables::tenants(output(name)),
-        "parallel-consumer" | "java-client" => tables::peers(output(name)),
+        "parallel-consumer" | "decaton" | "java-client" => tables::peers(output(name)),
         "databases" => tables::databases(output(name)),
         "service" => tables::service(output(name)),
         "forwarder" => tables::forwarder(output(name)),
