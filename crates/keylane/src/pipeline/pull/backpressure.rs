@@ -68,7 +68,8 @@ pub(crate) struct Backpressure {
     workers: Workers,
     /// `None` if the limit on messages is fixed.
     window: Option<Window>,
-    /// The last admission left messages that a larger window would have taken.
+    /// A queue with a backlog has filled its part of a window that can grow. A hard limit may bind
+    /// too: the sweep that follows parks messages, which also makes room under that one.
     is_window_full: bool,
     spill: Spill,
     sweep_at: Instant,
@@ -166,10 +167,10 @@ impl Backpressure {
         let Some(window) = &mut self.window else { return };
         window.measure(finished, now);
         self.is_window_full =
-            self.budget.is_narrowed() && waiting.any(|it| it.limit() == Some(Limit::Window));
+            self.budget.is_narrowed() && waiting.any(|it| self.budget.has_filled_window(it.used));
     }
 
-    /// Returns whether a larger window would admit more.
+    /// Returns whether a backlog waits for a window that can grow.
     pub(crate) fn is_window_full(&self) -> bool {
         self.is_window_full
     }
@@ -288,5 +289,31 @@ impl Backpressure {
 
     pub(crate) fn spill_problem(&self, now: Instant) -> Option<&str> {
         self.spill.problem(now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::listener::{IntoListener, listen};
+    use crate::outcome::Outcome;
+
+    #[test]
+    fn a_full_window_is_swept_although_a_hard_limit_binds_too() {
+        let (config, now) = (Config { shards: 1, ..Config::default() }, crate::time::Clock.now());
+        let listener = listen::each(|_: &keylane_source::Message, _| Ok(Outcome::Done));
+        let factory = listener.into_factory().expect("no executor is needed");
+        let mut backpressure = Backpressure::new(&config, &factory, now);
+        let mut account = backpressure.open();
+        backpressure.divide(std::iter::once(account.used));
+        let limit = (0..).find_map(|_| backpressure.grant(&mut account).admit(1).err());
+        assert_eq!(limit, Some(Limit::Messages));
+        account.set_limit(limit);
+
+        // The window shrinks below what is in flight.
+        backpressure.resize(std::iter::once(account.used));
+        backpressure.end_round(std::iter::once(&account), 0, now);
+        let seen = backpressure.begin_sweep(true, true, || false, now);
+        assert!(seen.is_some_and(|seen| seen.is_window_full));
     }
 }

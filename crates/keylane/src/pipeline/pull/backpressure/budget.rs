@@ -150,6 +150,11 @@ impl Budget {
         self.window < self.max.messages
     }
 
+    /// Returns whether a queue that uses this has filled its reserve and the shared part.
+    pub(super) fn has_filled_window(&self, used: Used) -> bool {
+        used.messages >= self.reserve.messages && self.shared.messages >= self.shared_max.messages
+    }
+
     /// The bytes that a fetch should bring, `most` at most. Each queue keeps one fetch without
     /// budget at most: all of them together are no more than half of the budget, as long as each
     /// may bring [`FETCH_MIN`].
@@ -239,8 +244,7 @@ impl Budget {
         if shared_bytes > 0 && self.shared.bytes + shared_bytes > self.shared_max.bytes {
             return Some(Limit::Bytes);
         }
-        if used.messages < self.reserve.messages || self.shared.messages < self.shared_max.messages
-        {
+        if !self.has_filled_window(used) {
             return None;
         }
         Some(if self.is_narrowed() { Limit::Window } else { Limit::Messages })
