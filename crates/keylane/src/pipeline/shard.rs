@@ -105,7 +105,7 @@ pub(crate) use call::Call;
 pub(crate) use census::Census;
 pub(crate) use cut::HANGS;
 pub(crate) use inspect::{Found, Postponed, Retries, TenantLoads, Watched};
-pub(crate) use level::{Grace, Survey};
+pub(crate) use level::{Grace, NOTICE, Survey};
 pub(crate) use parked::{Backlogs, Sweep};
 pub(crate) use schedule::{Driver, Next};
 pub(crate) use split::ONE_BY_ONE_MAX;

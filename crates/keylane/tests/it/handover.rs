@@ -1,7 +1,9 @@
 //! The end of an epoch: calls that outlast it, replays, and locks that go to the next owner.
 
+use std::sync::OnceLock;
+
 use keylane::source::ResetCause;
-use keylane::{Event, OutOfRange, SeekTo};
+use keylane::{Event, Limits, OutOfRange, Rate, SeekTo};
 use keylane_testkit::script::{Call, Script};
 
 use crate::support::*;
@@ -22,6 +24,29 @@ fn a_call_that_outlasts_a_pause_or_a_seek_is_reported() {
         latch.open();
         consumer.stop(PATIENCE).unwrap();
     }
+}
+
+/// The second message waits for its tenant's rate, so the levelling uses all the time that it has.
+#[test]
+fn a_levelling_leaves_a_stalled_call_time_to_see_its_cancellation() {
+    let (rig, cancelled) = (Rig::with_queues(1), OnceLock::new());
+    rig.produce_all(q(0), ["slow/1", "slow/2", "hung/1"]);
+    let only_one = Limits::default().rate(Rate::per_second(0.001).burst(1));
+    let builder = rig.builder().tenants(by_prefix().limits(only_one)).stall_after(20 * MS);
+    let consumer =
+        Kind::AsyncEach.start(&rig, builder.revoke_timeout(2 * SECOND), move |it| {
+            match (it.offset == 2, it.is_cancelled) {
+                (false, _) => Step::Done,
+                (true, true) if cancelled.get_or_init(now).elapsed() > 20 * MS => Step::Fail,
+                (true, _) => Step::Wait,
+            }
+        });
+    let is_hung = |it: &Event| matches!(it, Event::Stalled { offset, .. } if offset.get() == 2);
+    rig.events.wait_for("the stall", is_hung);
+    rig.script.begin_revoke(q(0));
+    rig.events.wait_for("the release", |it| matches!(it, Event::Revoked { .. }));
+    assert_eq!(rig.events.count(|it| matches!(it, Event::RevokeTimedOut { .. })), 0);
+    consumer.stop(PATIENCE).unwrap();
 }
 
 #[test]

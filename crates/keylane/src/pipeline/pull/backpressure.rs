@@ -69,7 +69,7 @@ pub(crate) struct Backpressure {
     /// `None` if the limit on messages is fixed.
     window: Option<Window>,
     /// A queue with a backlog has filled its part of a window that can grow. A hard limit may bind
-    /// too: the sweep that follows parks messages, which also makes room under that one.
+    /// too: the sweep that follows parks messages, which can make room under a limit on messages.
     is_window_full: bool,
     spill: Spill,
     sweep_at: Instant,

@@ -14,7 +14,7 @@ use crate::pipeline::shared::chunk::Tag;
 use crate::pipeline::shared::epoch::Epoch;
 
 /// The time that a stalled call gets to see its cancellation.
-const NOTICE: Duration = Duration::from_millis(500);
+pub(crate) const NOTICE: Duration = Duration::from_millis(500);
 
 /// Thousands of gaps often include a message that fails twice by chance. Five failures in a row have a
 /// chance of 1 in 100,000 even if a tenth of the calls fail.

@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use crate::pipeline::shard::NOTICE;
+
 /// A revoked queue's healthy keys wait for its levelling, so that gets this long, or this many calls.
 const REVOCATION_TIME: Duration = Duration::from_secs(5);
 const REVOCATION_CALLS: u32 = 3;
@@ -45,8 +47,13 @@ impl Schedule {
         let all = self.calls_until.saturating_duration_since(self.began);
         let for_hooks = if self.has_hooks { all / 4 } else { Duration::ZERO };
         let time = all.saturating_sub(for_hooks.max(2 * self.longest_call));
+        if !self.is_revocation {
+            return self.began + time; // A stop has its own margin for cancelled calls.
+        }
+        // Calls are cancelled only afterwards, and `longest_call` leaves out the stalled ones.
+        let before_notice = all - NOTICE.min(all / 4);
         let brief = REVOCATION_TIME.max(REVOCATION_CALLS * self.typical_call);
-        self.began + if self.is_revocation { time.min(brief) } else { time }
+        self.began + time.min(before_notice).min(brief)
     }
 }
 
@@ -167,5 +174,12 @@ mod tests {
             schedule.note_calls(call, call / 2, has_hooks);
             assert_eq!((schedule.until() - now).as_millis(), expected, "{schedule:?}");
         }
+    }
+
+    #[test]
+    fn a_short_revocation_keeps_time_for_cancelled_calls() {
+        let now = crate::time::Clock.now();
+        let time = |all: u32| Schedule::new(now, now + all * SECOND, true).until() - now;
+        assert_eq!([1, 5].map(|all| time(all).as_millis()), [750, 4_500]);
     }
 }
