@@ -174,8 +174,10 @@ impl Disk for SimDisk {
     }
 
     fn punch_hole(&mut self, range: Range<u64>) -> io::Result<()> {
-        let bytes = (0..).zip(self.0.get_mut());
-        bytes.filter(|(at, _)| range.contains(at)).for_each(|(_, byte)| *byte = 0);
+        let bytes = self.0.get_mut();
+        let within = |at| usize::try_from(at).expect("it is in memory").min(bytes.len());
+        let hole = within(range.start)..within(range.end);
+        bytes[hole].fill(0);
         Ok(())
     }
 }
