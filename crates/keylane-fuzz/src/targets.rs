@@ -64,10 +64,13 @@ fn csv_rows(bytes: &[u8]) {
     while let Ok(Some(row)) = rows.next_row() {
         let (key, queue) = (row.key.map(<[u8]>::to_vec), row.queue.to_vec());
         row.write_to(&mut text);
-        let mut again = csv::ReaderBuilder::new().has_headers(false).from_reader(&text[..]);
+        // On a second line, because this reader drops a byte order mark from the first.
+        let lines = [b"\n", &text[..]].concat();
+        let mut again = csv::ReaderBuilder::new().has_headers(false).from_reader(&lines[..]);
         let mut record = ByteRecord::new();
         let read = again.read_byte_record(&mut record);
         assert!(read.is_ok_and(|is_there| is_there), "the payload is no row: {text:?}");
+        assert!(record.iter().eq(row.fields()), "other fields: {text:?}");
         let has = |field: &[u8]| record.iter().any(|there| there.trim_ascii() == field);
         assert!(has(&queue) && key.is_none_or(|key| has(&key)), "not the row: {text:?}");
     }

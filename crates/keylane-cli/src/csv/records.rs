@@ -9,6 +9,8 @@ use csv::ByteRecord;
 
 /// Bounds the memory that an unclosed quote can take.
 const RECORD_MAX: usize = 64 << 20;
+/// Dropped at the start of any record, because each of several concatenated files may have one.
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 pub(super) struct Records<R> {
     text: R,
@@ -88,7 +90,8 @@ impl Parser {
     fn plain_line(&mut self, bytes: &[u8], record: &mut ByteRecord) -> Option<usize> {
         let (mut start, mut end) = (0, 0);
         let is_line_start = self.state == State::Start && self.previous != b'\r';
-        let length = if is_line_start { bytes.len() } else { 0 };
+        let is_marked = bytes.starts_with(BYTE_ORDER_MARK);
+        let length = if is_line_start && !is_marked { bytes.len() } else { 0 };
         while end < length && !matches!(bytes[end], b'"' | b'\r') {
             let byte = bytes[end];
             if byte == self.delimiter || byte == b'\n' {
@@ -131,6 +134,10 @@ impl Parser {
             _ => {
                 self.field.push(byte);
                 self.state = State::Plain;
+                if record.is_empty() && self.field == BYTE_ORDER_MARK {
+                    self.field.clear();
+                    self.state = State::Start;
+                }
             }
         }
         Ok(false)

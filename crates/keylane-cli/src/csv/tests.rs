@@ -115,6 +115,18 @@ fn skipped_rows_are_reported() {
     assert_eq!(count(text, "k").unwrap(), (2, Some(note.to_owned())));
 }
 
+#[test]
+fn concatenated_files_may_each_have_a_byte_order_mark() {
+    let note = "f: skipped 1 row repeating the header (line 3)";
+    for header in ["k,n\n", "\"k\",n\r\n"] {
+        let text = format!("\u{feff}{header}a,1\n\u{feff}{header}b,2\n");
+        assert_eq!(count(&text, "k").unwrap(), (2, Some(note.to_owned())), "{text:?}");
+    }
+    assert_eq!(read("user_id,region\na,eu\n\u{feff}a,us\n\u{feff}"), "a@eu a@us");
+    let within_fields = "user_id,region\n\"\u{feff}a\",\u{feff}eu\n";
+    assert_eq!(read(within_fields), "\u{feff}a@\u{feff}eu");
+}
+
 proptest! {
     #[test]
     fn what_the_csv_crate_writes_is_read_back(rows in vec(vec("[ab ,;\"\r\n]{0,5}", 3), 0..6)) {
