@@ -15,7 +15,6 @@ macro_rules! documents {
 documents! {
     readme "crates/keylane/README.md"
     readme_of_log "crates/keylane-log/README.md"
-    databases "docs/databases.md"
     failures "docs/failures.md"
     from_orderly_listener "docs/from-orderly-listener.md"
     kafka_login "docs/kafka-login.md"
@@ -24,9 +23,14 @@ documents! {
     order "docs/order.md"
     rocketmq_login "docs/rocketmq-login.md"
     service "docs/service.md"
-    start "docs/start.md"
     start_kafka "docs/start-kafka.md"
     start_log "docs/start-log.md"
     start_rocketmq "docs/start-rocketmq.md"
     tenants "docs/tenants.md"
+}
+
+#[cfg(feature = "postgres")]
+documents! {
+    databases "docs/databases.md"
+    start "docs/start.md"
 }
