@@ -7,12 +7,12 @@
 
 use std::collections::BTreeMap;
 
-use keylane_source::{QueueId, Watermark};
+use keylane_source::{Offset, QueueId, ResetCause, Watermark};
 use keylane_testkit::guarantee::{
     CallId, CommitStep, Epoch, Event, Findings, Found, Guarantee, Lane, Moment, Scope,
     at_least_once::{self, AtLeastOnce},
     bounded::{self, Bounded},
-    commits::Commits,
+    commits::{self, Commits},
     duplicates::Duplicates,
     exclusion::Exclusion,
     newest::Newest,
@@ -102,12 +102,24 @@ impl Watch {
             let step = CommitStep::Stored;
             Event::Committed { queue, epoch, watermark, step }
         };
-        if let (Some(_), Found::At(watermark)) = (since, found) {
-            self.observe(&stored(watermark));
+        // Rewind the checkers to the offset that the group had at the time of the lookup.
+        match (since, found) {
+            (Some(_), Found::At(watermark)) => self.observe(&stored(watermark)),
+            (Some(_), Found::Nothing) => self.forget_commits(queue),
+            _ => {}
         }
         self.observe(assigned);
         if let Some(watermark) = since {
             self.observe(&stored(watermark));
+        }
+    }
+
+    /// Makes the checker of commits expect a queue without a committed offset, as after the queue
+    /// was recreated. The other checkers keep their state.
+    fn forget_commits(&mut self, queue: QueueId) {
+        let cause = &ResetCause::Recreated { begin: Offset::ZERO };
+        for checker in self.quick.iter_mut().filter(|it| it.name() == commits::NAME) {
+            checker.observe(&Event::Reset { queue, epoch: Epoch(0), cause });
         }
     }
 
