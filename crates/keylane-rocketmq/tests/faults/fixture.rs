@@ -212,7 +212,14 @@ impl Member for Running {
         *self.on_revoke.lock() = Some(hook);
     }
 
+    #[expect(clippy::print_stdout, reason = "shown if a case fails")]
     fn stop(self, timeout: Duration) {
+        // The matrix sees only commits. This shows whether fetches, calls or commits have stalled.
+        let mut behind = self.consumer.metrics().queues;
+        behind.retain(|it| it.lag.is_some_and(|lag| lag > 0) || it.committed != it.watermark);
+        if !behind.is_empty() {
+            println!("a member stops with {behind:?} and {:?}", self.consumer.health().problems);
+        }
         // A stop during a fault may report an error; the ledger checks the consequences.
         _ = self.consumer.stop(timeout);
     }
