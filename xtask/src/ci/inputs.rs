@@ -48,6 +48,7 @@ const RULES: &[(&str, Stages)] = &[
     ("crates/keylane-docs/", Only("examples,pages")),
     ("crates/keylane-fuzz/", Only("fuzz")),
     ("crates/keylane-verify/goals.tsv", Only("sim,flow,saturation")),
+    ("crates/keylane-verify/seeds.txt", Only("sim,planted")),
     ("crates/keylane-verify/", SIMULATOR),
     // The adaptors' tests include the engine's crash scenarios.
     ("crates/keylane/tests/", Only("shared,kfake,oldest")),
