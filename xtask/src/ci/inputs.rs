@@ -32,6 +32,7 @@ const RULES: &[(&str, Stages)] = &[
     ("docs/databases.md", Only("site,receivers,pipeline,bank")),
     ("docs/decisions/", Only("site")),
     ("docs/figures.md", Only("site")),
+    ("docs/pictures/round-trip.svg", Only("site")),
     ("docs/pictures/threads.svg", Only("site")),
     ("docs/testing.md", Only("site")),
     // This page has the table of released commits, which several stages read.
