@@ -6,13 +6,11 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use keylane_source::{Headers, QueueId, SourceError};
-use parking_lot::Mutex;
+use keylane_source::{QueueId, SourceError};
+use parking_lot::{Mutex, RwLock};
 use rdkafka::ClientConfig;
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
-use rdkafka::message::{Header, OwnedHeaders};
-use rdkafka::producer::BaseRecord;
 
 use crate::config::{check_servers, is_topic_name};
 use crate::native::Code;
@@ -22,10 +20,17 @@ use crate::transactions::{Activity, DEBUG_CONTEXTS, Failure, Step};
 use crate::{Error, acl, event_hubs};
 
 mod client;
+mod failures;
 pub(crate) mod groups;
 mod idempotence;
+mod receipt;
+mod record;
 
-use client::{Deliveries, Delivery, ErasedProducer, Failures, Raw, start};
+use client::{Deliveries, Delivery, ErasedProducer, start};
+use failures::{Failed, Failures, Sender};
+use receipt::Receipt;
+pub use record::Record;
+use record::raw_record;
 
 /// Producer properties that users cannot set, each with the reason.
 pub(crate) const OWNED: &[(&str, &str)] = &[
@@ -59,6 +64,9 @@ const OVERHEAD: usize = 1_000;
 
 /// How long a send waits for space in the producer's queue.
 const ROOM_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A longer timeout could overflow an `Instant`.
+const WAIT_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 /// How long the creation of a topic may take.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -107,9 +115,13 @@ impl KafkaProducerBuilder {
     /// Fails if a property is invalid. The error names it and the allowed values, and never shows a
     /// value that may be secret.
     pub fn build(self) -> Result<KafkaProducer, Error> {
+        self.start(&self.plain_config()?, None)
+    }
+
+    fn plain_config(&self) -> Result<ClientConfig, Error> {
         let mut config = self.client_config()?;
         idempotence::reconcile(&self.properties, &mut config, false);
-        self.start(&config, None)
+        Ok(config)
     }
 
     fn start(
@@ -117,25 +129,34 @@ impl KafkaProducerBuilder {
         config: &ClientConfig,
         activity: Option<Arc<Activity>>,
     ) -> Result<KafkaProducer, Error> {
-        let failures = Arc::new(Mutex::new(Failures::default()));
+        let failures = Arc::default();
+        let client = RwLock::new(self.start_client(config, &failures, activity)?);
+        Ok(KafkaProducer { shared: Arc::new(Shared { client, failures, builder: self.clone() }) })
+    }
+
+    fn start_client(
+        &self,
+        config: &ClientConfig,
+        failures: &Arc<Mutex<Failures>>,
+        activity: Option<Arc<Activity>>,
+    ) -> Result<Arc<dyn ErasedProducer>, Error> {
         let idempotence = config.get("enable.idempotence").unwrap_or_default().to_lowercase();
         let is_idempotent = matches!(idempotence.trim(), "true" | "t" | "1");
         let properties = self.properties.for_client(&self.servers)?;
         let inner = match properties.tokens() {
             None => start::<false>(
                 config,
-                Deliveries::new(&failures, &properties, is_idempotent, activity),
+                Deliveries::new(failures, &properties, is_idempotent, activity),
             ),
             Some(_) => start::<true>(
                 config,
-                Deliveries::new(&failures, &properties, is_idempotent, activity),
+                Deliveries::new(failures, &properties, is_idempotent, activity),
             ),
         };
-        let inner = inner.map_err(|error| {
+        inner.map(Arc::from).map_err(|error| {
             let error = Error::new(format!("create the Kafka producer: {}", config_error(&error)));
             self.properties.name_files(error)
-        })?;
-        Ok(KafkaProducer { inner, failures, builder: Box::new(self.clone()) })
+        })
     }
 
     /// Authenticates with OAUTHBEARER, like
@@ -220,66 +241,25 @@ impl KafkaProducerBuilder {
 /// Writes messages to topics; a key's messages go to one partition and keep their order.
 ///
 /// A key goes to the same partition as with Java's producer. A background thread sends the
-/// messages, and [`flush`](Self::flush) waits for them. Dropping the producer discards unflushed
 /// messages.
+///
+/// | to send | use |
+/// | --- | --- |
+/// | from a blocking listener | [`send_and_wait`](Self::send_and_wait) |
+/// | from an async listener | [`send_async`](Self::send_async) |
+/// | many messages from one thread | [`send`](Self::send), and then [`flush`](Self::flush) |
+///
+/// Clones share one client. Dropping the last clone discards the messages that are still unsent.
+#[derive(Clone)]
 pub struct KafkaProducer {
-    inner: Box<dyn ErasedProducer>,
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    /// It is replaced after a fatal error.
+    client: RwLock<Arc<dyn ErasedProducer>>,
     failures: Arc<Mutex<Failures>>,
-    builder: Box<KafkaProducerBuilder>,
-}
-
-/// A message to send. It borrows its data, which [`KafkaProducer::send`] copies.
-#[derive(Debug, Clone, Copy)]
-pub struct Record<'a> {
-    topic: &'a str,
-    partition: Option<u32>,
-    key: Option<&'a [u8]>,
-    payload: Option<&'a [u8]>,
-    headers: Option<&'a Headers>,
-    timestamp_ms: Option<i64>,
-}
-
-impl<'a> Record<'a> {
-    /// Creates a message for `topic` with no key, no headers and no payload (a tombstone).
-    pub fn to(topic: &'a str) -> Self {
-        let (partition, key, payload, headers, timestamp_ms) = (None, None, None, None, None);
-        Self { topic, partition, key, payload, headers, timestamp_ms }
-    }
-
-    /// Sets the key, which determines the partition. An empty key differs from no key.
-    #[must_use]
-    pub fn key(mut self, key: &'a [u8]) -> Self {
-        self.key = Some(key);
-        self
-    }
-
-    /// Sets the payload. An empty payload is not a tombstone.
-    #[must_use]
-    pub fn payload(mut self, payload: &'a [u8]) -> Self {
-        self.payload = Some(payload);
-        self
-    }
-
-    /// Sets the headers. A name that is not UTF-8 is sent with replacement characters.
-    #[must_use]
-    pub fn headers(mut self, headers: &'a Headers) -> Self {
-        self.headers = Some(headers);
-        self
-    }
-
-    /// Sets the timestamp, in milliseconds since 1970 (UTC). Default: when it is sent.
-    #[must_use]
-    pub fn timestamp_ms(mut self, timestamp_ms: i64) -> Self {
-        self.timestamp_ms = Some(timestamp_ms);
-        self
-    }
-
-    /// Sets the partition. By default, the key determines it.
-    #[must_use]
-    pub fn partition(mut self, partition: u32) -> Self {
-        self.partition = Some(partition);
-        self
-    }
+    builder: KafkaProducerBuilder,
 }
 
 impl KafkaProducer {
@@ -302,7 +282,7 @@ impl KafkaProducer {
         let count = count.ok_or_else(|| {
             SourceError::fatal(failed(&format!("it cannot have {partitions} partitions")))
         })?;
-        match self.inner.create_topic(&topic, count) {
+        match self.client().create_topic(&topic, count) {
             Ok(()) => Ok(true),
             Err((Code::TOPIC_EXISTS, _)) => Ok(false),
             Err((code, text)) if code.is_connection_error() => {
@@ -314,6 +294,52 @@ impl KafkaProducer {
         }
     }
 
+    /// Sends a message, and waits until the broker has stored it, or for at most `timeout`.
+    /// Concurrent calls share requests, and each gets the result of its own message.
+    ///
+    /// # Errors
+    ///
+    /// The message was refused or not confirmed in time; in the latter case it may still be stored.
+    /// The error is fatal if a retry cannot succeed, for example because the message is too large.
+    #[doc(alias("send_sync", "send_blocking"))]
+    pub fn send_and_wait(&self, record: Record<'_>, timeout: Duration) -> Result<(), SourceError> {
+        let deadline = Instant::now() + timeout.min(WAIT_MAX);
+        self.send_with_receipt(record, deadline).wait_until(deadline).unwrap_or_else(|| {
+            let text = format!("send to {}: not confirmed within {timeout:?}", record.topic);
+            Err(SourceError::retryable(text))
+        })
+    }
+
+    /// Enqueues a message at once, and returns a future that completes when the broker has stored
+    /// it. The future works on any runtime. Dropping it does not withdraw the message.
+    ///
+    /// # Errors
+    ///
+    /// As for [`send_and_wait`](Self::send_and_wait), with the property `message.timeout.ms`
+    /// (5 minutes by default) as the timeout. If the producer's queue is full, the future fails at
+    /// once with a retryable error.
+    pub fn send_async(
+        &self,
+        record: Record<'_>,
+    ) -> impl Future<Output = Result<(), SourceError>> + Send + use<> {
+        let receipt = self.send_with_receipt(record, Instant::now());
+        let producer = self.clone();
+        async move {
+            let result = std::future::poll_fn(|context| receipt.poll(context)).await;
+            drop(producer); // Dropping it earlier could discard the message.
+            result
+        }
+    }
+
+    fn send_with_receipt(&self, record: Record<'_>, room_until: Instant) -> Arc<Receipt> {
+        self.replace_if_failed();
+        let (receipt, reporter) = Receipt::new();
+        self.enqueue_with_callback(record, room_until, move |result| {
+            reporter.report(result.map_err(|refusal| refusal.error));
+        });
+        receipt
+    }
+
     /// Enqueues the message, blocking for up to 30 s while the producer's queue is full.
     /// [`flush`](Self::flush) reports delivery failures.
     ///
@@ -321,7 +347,9 @@ impl KafkaProducer {
     ///
     /// The message was not enqueued. The error is retryable if the queue stayed full.
     pub fn send(&self, record: Record<'_>) -> Result<(), SourceError> {
-        self.enqueue(record, Delivery::default()).map_err(|(refused, _)| refused.error)
+        let delivery = Delivery { sender: Sender::current(), ..Delivery::default() };
+        let enqueued = self.enqueue(record, delivery, Instant::now() + ROOM_TIMEOUT);
+        enqueued.map_err(|(refused, _)| refused.error)
     }
 
     /// Like [`send`](Self::send), but passes the delivery result to a callback, which must not
@@ -331,8 +359,18 @@ impl KafkaProducer {
         record: Record<'_>,
         on_delivery: impl FnOnce(Result<(), NotStored>) + Send + 'static,
     ) {
-        let delivery = Delivery { on_delivery: Mutex::new(Some(Box::new(on_delivery))) };
-        if let Err((error, delivery)) = self.enqueue(record, delivery)
+        self.enqueue_with_callback(record, Instant::now() + ROOM_TIMEOUT, on_delivery);
+    }
+
+    fn enqueue_with_callback(
+        &self,
+        record: Record<'_>,
+        room_until: Instant,
+        on_delivery: impl FnOnce(Result<(), NotStored>) + Send + 'static,
+    ) {
+        let mut delivery = Delivery::default();
+        *delivery.on_delivery.get_mut() = Some(Box::new(on_delivery));
+        if let Err((error, delivery)) = self.enqueue(record, delivery, room_until)
             && let Some(on_delivery) = delivery.on_delivery.into_inner()
         {
             on_delivery(Err(error));
@@ -341,9 +379,11 @@ impl KafkaProducer {
 
     /// Waits until everything that was sent is stored, or for at most `timeout`.
     ///
-    /// Each failure is reported once, to the thread that flushes first. Concurrent listener calls must
-    /// therefore not share a producer: return outputs, or use one producer per shard, and flush it
-    /// before each call returns.
+    /// A failure of [`send`](Self::send) is reported to the thread that sent the message, and to
+    /// the thread that flushes first. So a flush can fail because of another thread's message, and
+    /// a task that changes threads between its send and its flush can miss its own failure.
+    /// Listeners should use [`send_and_wait`](Self::send_and_wait) or
+    /// [`send_async`](Self::send_async) instead.
     ///
     /// # Errors
     ///
@@ -351,14 +391,14 @@ impl KafkaProducer {
     /// confirmed since the last flush. The error gives the number of failed messages, and describes
     /// the first failure.
     pub fn flush(&self, timeout: Duration) -> Result<(), SourceError> {
-        let flushed = self.inner.flush(timeout);
-        let failures = std::mem::take(&mut *self.failures.lock());
-        if let Some(first) = failures.first {
-            let text = format!("{} messages were not stored, the first: {first}", failures.count);
+        let flushed = self.client().flush(timeout);
+        let failed = self.shared.failures.lock().take(&Sender::current());
+        if let Some(Failed { count, first }) = failed {
+            let text = format!("{count} messages were not stored, the first: {first}");
             return Err(SourceError::retryable(text));
         }
         flushed.map_err(|error| {
-            let open = self.inner.in_flight_count();
+            let open = self.client().in_flight_count();
             SourceError::retryable(format!("flush: {open} messages are still in flight"))
                 .caused_by(error)
         })
@@ -374,7 +414,7 @@ impl KafkaProducer {
         if !is_topic_name(topic) {
             return Some(Err(Code::INVALID_TOPIC)); // rdkafka would panic.
         }
-        let metadata = self.inner.metadata(topic, timeout).ok()?;
+        let metadata = self.client().metadata(topic, timeout).ok()?;
         let topic = metadata.topics().first()?;
         match topic.error().map(Code::from) {
             None => u32::try_from(topic.partitions().len()).ok().map(Ok),
@@ -384,7 +424,7 @@ impl KafkaProducer {
 
     /// Returns a partition's first offset and its last stable offset.
     pub(crate) fn watermarks(&self, queue: QueueId, timeout: Duration) -> Result<(i64, i64), Code> {
-        self.inner.watermarks(queue, timeout)
+        self.client().watermarks(queue, timeout)
     }
 
     /// Returns the offset at which a seek to `to` would continue.
@@ -394,7 +434,7 @@ impl KafkaProducer {
         to: keylane_source::SeekTo,
         timeout: Duration,
     ) -> Result<i64, Code> {
-        self.inner.locate(queue, to, timeout)
+        self.client().locate(queue, to, timeout)
     }
 
     pub(crate) fn topic_setting(
@@ -403,42 +443,53 @@ impl KafkaProducer {
         name: &str,
         timeout: Duration,
     ) -> Result<String, Code> {
-        self.inner.topic_setting(topic, name, timeout)
+        self.client().topic_setting(topic, name, timeout)
     }
 
     /// Replaces the client after a fatal librdkafka error, which makes every send fail. One cause
     /// is a broker that has lost acknowledged messages. Do not use this for a transactional
     /// producer.
-    pub(crate) fn replace_if_failed(&mut self) {
+    pub(crate) fn replace_if_failed(&self) {
+        let failed = self.client();
         // Keep the old producer until it has reported the result of every message.
-        if !self.inner.has_fatal_error() || self.inner.flush(Duration::ZERO).is_err() {
+        if !failed.has_fatal_error() || failed.flush(Duration::ZERO).is_err() {
             return;
         }
-        match self.builder.clone().build() {
-            Ok(next) => *self = next,
+        let Shared { client, failures, builder } = &*self.shared;
+        let mut client = client.write();
+        if !Arc::ptr_eq(&client, &failed) {
+            return; // Another thread has replaced it.
+        }
+        match builder.plain_config().and_then(|it| builder.start_client(&it, failures, None)) {
+            Ok(next) => *client = next,
             Err(error) => log::warn!("replace the Kafka producer after a fatal error: {error}"),
         }
     }
 
     /// Performs one step of a transaction.
     pub(crate) fn step(&self, step: Step<'_>) -> Result<(), Failure> {
-        self.inner.step(step)
+        self.client().step(step)
     }
 
     pub(crate) fn has_failure(&self) -> bool {
-        self.failures.lock().first.is_some()
+        self.shared.failures.lock().has_unreported()
     }
 
     /// Returns the first delivery failure since the last call or flush, and clears all recorded
     /// failures.
     pub(crate) fn take_failure(&self) -> Option<String> {
-        std::mem::take(&mut *self.failures.lock()).first
+        self.shared.failures.lock().clear().map(|failed| failed.first)
+    }
+
+    fn client(&self) -> Arc<dyn ErasedProducer> {
+        Arc::clone(&self.shared.client.read())
     }
 
     fn enqueue(
         &self,
         record: Record<'_>,
         delivery: Delivery,
+        room_until: Instant,
     ) -> Result<(), (NotStored, Box<Delivery>)> {
         let mut delivery = Box::new(delivery);
         let topic = record.topic;
@@ -446,24 +497,21 @@ impl KafkaProducer {
             let error = SourceError::fatal(format!("send to {topic:?}: not a topic"));
             return Err((NotStored { error, too_large: false }, delivery));
         }
-        let deadline = Instant::now() + ROOM_TIMEOUT;
+        let client = self.client();
         loop {
-            match self.inner.send(raw_record(record, delivery)) {
+            match client.send(raw_record(record, delivery)) {
                 Ok(()) => return Ok(()),
                 Err((KafkaError::MessageProduction(RDKafkaErrorCode::QueueFull), refused))
-                    if Instant::now() < deadline =>
+                    if Instant::now() < room_until =>
                 {
                     delivery = refused;
                     // The producer's thread frees queue space by handling delivery reports. Polling
                     // here speeds that up.
-                    self.inner.poll(Duration::from_millis(10));
+                    client.poll(Duration::from_millis(10));
                 }
                 Err((error, refused)) => {
-                    let refusal = NotStored::new(
-                        format!("send to {topic}"),
-                        topic,
-                        self.inner.root_cause(error),
-                    );
+                    let refusal =
+                        NotStored::new(format!("send to {topic}"), topic, client.root_cause(error));
                     return Err((refusal, refused));
                 }
             }
@@ -475,24 +523,6 @@ impl fmt::Debug for KafkaProducer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("KafkaProducer")
     }
-}
-
-fn raw_record(record: Record<'_>, delivery: Box<Delivery>) -> Raw<'_> {
-    let mut raw = BaseRecord::with_opaque_to(record.topic, delivery);
-    raw.key = record.key;
-    raw.payload = record.payload;
-    raw.timestamp = record.timestamp_ms;
-    raw.partition = record.partition.map(|index| i32::try_from(index).unwrap_or(i32::MAX));
-    raw.headers = record.headers.filter(|headers| !headers.is_empty()).map(raw_headers);
-    raw
-}
-
-fn raw_headers(headers: &Headers) -> OwnedHeaders {
-    let all = OwnedHeaders::new_with_capacity(headers.len());
-    headers.iter().fold(all, |all, (name, value)| {
-        let key = &*String::from_utf8_lossy(name);
-        all.insert(Header { key, value })
-    })
 }
 
 /// Why a message was not stored. The error is fatal if a retry cannot succeed.

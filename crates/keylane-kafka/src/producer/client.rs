@@ -16,6 +16,7 @@ use rdkafka::metadata::Metadata;
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer, ProducerContext};
 use rdkafka::{ClientConfig, Message as _, Offset};
 
+use super::failures::{Failures, Sender};
 use super::{CREATE_TIMEOUT, NotStored};
 use crate::native::{self, Code, PolledProducer};
 use crate::properties::Properties;
@@ -26,16 +27,11 @@ use crate::transactions::{Activity, Failure, STEP_TIMEOUT, Step};
 #[derive(Default)]
 pub(super) struct Delivery {
     pub(super) on_delivery: Mutex<Option<DeliveryCallback>>,
+    /// The thread whose flush reports a failure, if there is no callback.
+    pub(super) sender: Sender,
 }
 
 pub(super) type DeliveryCallback = Box<dyn FnOnce(Result<(), NotStored>) + Send>;
-
-/// The delivery failures since the last flush.
-#[derive(Debug, Default)]
-pub(super) struct Failures {
-    pub(super) count: u64,
-    pub(super) first: Option<String>,
-}
 
 /// The producer's context, which handles delivery reports and token requests. `rdkafka` decides
 /// from the context's type whether to request tokens, so the choice is the const parameter
@@ -235,9 +231,7 @@ impl<const TOKENS: bool> ProducerContext for Deliveries<TOKENS> {
             (Some(on_delivery), Some(refusal)) => on_delivery(Err(refusal)),
             (None, None) => {}
             (None, Some(refusal)) => {
-                let mut failures = self.failures.lock();
-                failures.count += 1;
-                failures.first.get_or_insert_with(|| refusal.error.to_string());
+                self.failures.lock().record(delivery.sender, || refusal.error.to_string());
             }
         }
     }

@@ -29,6 +29,7 @@ mod member;
 mod memory;
 mod mirror;
 mod observed;
+mod producer;
 mod protocols;
 mod real_broker;
 mod recovery;
