@@ -31,10 +31,18 @@ const COMMITS_MAX: usize = 64;
 pub(crate) struct History {
     /// The leader epochs of all messages up to the highest offset that was read.
     epochs: LeaderEpochs,
-    /// The commits with metadata that the broker may have stored, oldest first. Each entry has the
-    /// commit's hash, and the value of `epochs` when the commit was sent.
-    commits: Vec<(u64, LeaderEpochs)>,
+    /// The commits with metadata that the broker may have stored, oldest first.
+    commits: Vec<KnownCommit>,
     ends: Ends,
+}
+
+/// A commit that this member has sent or inherited. Its list can name messages that the member
+/// reads only later, so it is validated by everything that is read until the next truncation.
+#[derive(Debug)]
+struct KnownCommit {
+    hash: u64,
+    /// The leader epochs of the log that the commit describes, if that log has been truncated since.
+    former_epochs: Option<LeaderEpochs>,
 }
 
 /// What is known of the partition's end since the last seek.
@@ -55,14 +63,16 @@ struct Ends {
 }
 
 impl History {
-    /// Records the group's commit. If another member sent the commit, the remembered leader epochs
-    /// are dropped. That member may have handled a truncation since, and the old epochs would
+    /// Records the group's commit. If the commit is new to this member, the remembered leader
+    /// epochs are dropped. Its sender may have handled a truncation since, and the old epochs would
     /// wrongly invalidate that member's list of finished messages.
     pub(super) fn on_committed(&mut self, watermark: Watermark, metadata: &str) {
         let hash = hash_of(watermark, metadata);
-        let own = self.commits.iter().find(|(sent, _)| *sent == hash);
-        self.epochs = own.map(|(_, epochs)| epochs.clone()).unwrap_or_default();
-        self.commits.clear();
+        match self.commits.drain(..).find(|known| known.hash == hash) {
+            Some(KnownCommit { former_epochs: Some(epochs), .. }) => self.epochs = epochs,
+            Some(_) => {}
+            None => self.epochs.clear(),
+        }
         self.on_commit_sent(watermark, metadata);
     }
 
@@ -71,16 +81,16 @@ impl History {
             return;
         }
         let hash = hash_of(watermark, metadata);
-        self.commits.retain(|(sent, _)| *sent != hash);
+        self.commits.retain(|known| known.hash != hash);
         if self.commits.len() == COMMITS_MAX {
             self.commits.remove(1); // The first one may be acknowledged.
         }
-        self.commits.push((hash, self.epochs.clone()));
+        self.commits.push(KnownCommit { hash, former_epochs: None });
     }
 
     pub(super) fn on_commit_stored(&mut self, watermark: Watermark, metadata: &str) {
         let hash = hash_of(watermark, metadata);
-        self.commits.retain(|(sent, _)| *sent == hash);
+        self.commits.retain(|known| known.hash == hash);
     }
 
     /// Whether the group's commit may list finished messages.
@@ -155,6 +165,9 @@ impl History {
 
     /// Forgets the messages from `to` on.
     pub(super) fn truncate(&mut self, to: Position) {
+        for known in &mut self.commits {
+            known.former_epochs.get_or_insert_with(|| self.epochs.clone());
+        }
         self.epochs.record(to, self.epochs.at(to));
         self.ends = Ends::default();
     }

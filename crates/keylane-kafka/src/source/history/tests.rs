@@ -40,6 +40,26 @@ fn a_higher_epoch_at_a_known_offset_is_a_truncation_if_the_commit_is_its_own() {
 }
 
 #[test]
+fn an_inherited_commit_is_validated_by_the_messages_that_were_read_since() {
+    for own in [None, Some("own")] {
+        let mut history = History::default();
+        history.on_committed(stuck(), "inherited");
+        history.on_seek(1);
+        read(&mut history, 100..300, 1);
+        // This commit repeats the part of the inherited list that has not been read yet.
+        if let Some(own) = own {
+            history.on_commit_sent(stuck(), own);
+            history.on_commit_stored(stuck(), own);
+        }
+        read(&mut history, 300..1_100, 1);
+        history.on_committed(stuck(), own.unwrap_or("inherited"));
+        history.on_seek(7);
+        assert_eq!(read(&mut history, 100..600, 1), None);
+        assert_eq!(read(&mut history, 600..1_300, 2), Some(600), "{own:?}");
+    }
+}
+
+#[test]
 fn a_truncation_is_reported_again_only_if_the_old_list_is_still_stored() {
     let mut history = reassigned("own");
     history.truncate(at(600));

@@ -60,11 +60,16 @@ fn messages_at_reused_offsets_are_not_skipped() {
     // Its observer keeps it away until the partition has grown past its old end.
     let gate = Arc::new(Mutex::new(()));
     let entry = Arc::clone(&gate);
-    let late = Reader::observed(member("late"), move |event| {
+    let stay_away = move |event: &Event| {
         if matches!(event, Event::Lost { .. }) {
             drop(entry.lock());
         }
-    });
+    };
+    let late = Reader::observed(member("late"), stay_away.clone());
+    // It takes over by a deploy, and reads the listed messages without finishing any.
+    finish_all_but_one(member("deployed"));
+    let deployed = Reader::observed(member("deployed"), stay_away);
+    wait_for("the deployed member has read", || deployed.consumer.metrics().pulled >= 1_000);
     finish_all_but_one(source("replaced").assign([(topic, 0)]));
     prompt.await_number(1_099);
     late.await_number(1_099);
@@ -81,12 +86,13 @@ fn messages_at_reused_offsets_are_not_skipped() {
     produce(&broker.producer(), topic, 2_000..2_700);
     drop(closed);
 
-    let results = [prompt, late, successor].map(|reader| {
+    let results = [prompt, late, deployed, successor].map(|reader| {
         reader.await_number(2_699);
         reader.stop()
     });
     // A member that has read the lost messages finds where the log diverges.
     let exact = (vec![(0, STUCK), (STUCK + 1, 1_100), (2_000, 2_700)], vec![600]);
     let repeated = (vec![(STUCK + 1, 600), (2_000, 2_700)], vec![STUCK]);
-    assert_eq!(results, [exact.clone(), exact, repeated]);
+    let only_new = (vec![(2_000, 2_700)], vec![600]);
+    assert_eq!(results, [exact.clone(), exact, only_new, repeated]);
 }
