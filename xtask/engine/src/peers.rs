@@ -14,6 +14,8 @@ mod cluster;
 mod contest;
 #[cfg(feature = "kafka")]
 mod decaton;
+#[cfg(any(feature = "kafka", feature = "rocketmq"))]
+mod degraded;
 #[cfg(feature = "rocketmq")]
 mod fifo;
 #[cfg(any(feature = "kafka", feature = "rocketmq"))]
@@ -28,6 +30,8 @@ mod kill;
 mod latency;
 mod measured;
 mod member;
+#[cfg(any(feature = "kafka", feature = "rocketmq"))]
+mod relay;
 mod report;
 #[cfg(feature = "rocketmq")]
 mod rocketmq;
@@ -83,14 +87,17 @@ pub(crate) struct PeersFlags {
     /// Prints one JSON object per run
     #[arg(long)]
     pub(crate) json: bool,
-    /// With --what speed, handover or round-trip, runs only the cases that match one of these
-    /// patterns, such as stop-zipf,join-2s-state. A case matches if its name has every word of the
-    /// pattern. A pattern without a match prints the names
+    /// With --what speed, handover, round-trip or degraded, runs only the cases that match one of
+    /// these patterns, such as stop-zipf,join-2s-state. A case matches if its name has every word of
+    /// the pattern. A pattern without a match prints the names
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     pub(crate) cases: Vec<String>,
     /// With --what round-trip, also draws throughput by round-trip time into this SVG file
     #[arg(long, value_name = "FILE")]
     pub(crate) chart: Option<PathBuf>,
+    /// With --what degraded, runs Keylane's members from this other build of xtask-engine
+    #[arg(long, value_name = "PROGRAM")]
+    pub(crate) members: Option<PathBuf>,
 }
 
 /// The comparisons that `--what` selects.
@@ -116,6 +123,9 @@ pub(crate) enum Compared {
     Handover,
     /// Throughput by round-trip time to the broker, on a temporary cluster (RocketMQ only)
     RoundTrip,
+    /// Stalls and repeats behind a bad network or with one broker in trouble, compared with the
+    /// broker's usual client, on a temporary cluster; one round
+    Degraded,
 }
 
 /// The workload and the concurrency that all contestants of a comparison get.
@@ -195,9 +205,12 @@ struct Printed {
 
 /// Runs `cargo xtask peers`.
 pub(crate) fn run(flags: &PeersFlags) -> Ended {
-    use Compared::{Decaton, Fifo, Handover, RoundTrip, Speed};
-    if !flags.cases.is_empty() && !matches!(flags.what, Speed | Handover | RoundTrip) {
-        return Err(Failure::usage("--cases needs --what speed, handover or round-trip"));
+    use Compared::{Decaton, Degraded, Fifo, Handover, RoundTrip, Speed};
+    if !flags.cases.is_empty() && !matches!(flags.what, Speed | Handover | RoundTrip | Degraded) {
+        return Err(Failure::usage("--cases needs --what speed, handover, round-trip or degraded"));
+    }
+    if flags.members.is_some() && flags.what != Degraded {
+        return Err(Failure::usage("--members needs --what degraded"));
     }
     if flags.chart.is_some() && flags.what != RoundTrip {
         return Err(Failure::usage("--chart needs --what round-trip"));
@@ -214,6 +227,7 @@ pub(crate) fn run(flags: &PeersFlags) -> Ended {
         Compared::Latency | Compared::Kill | Compared::Isolation => return run_on_kafka(flags),
         Handover => return run_handover(flags),
         RoundTrip => return run_round_trip(flags),
+        Degraded => return run_degraded(flags),
     };
     let class_path = arena.build_java(flags.broker)?;
     let settings = select(arena.settings(flags.quick), &flags.cases)?;
@@ -340,6 +354,16 @@ fn run_handover(flags: &PeersFlags) -> Ended {
     }
     #[cfg(any(feature = "kafka", feature = "rocketmq"))]
     return handover::run(flags.broker, &flags.cases);
+    #[cfg(not(any(feature = "kafka", feature = "rocketmq")))]
+    Err(crate::again::with(flags.broker.name()))
+}
+
+fn run_degraded(flags: &PeersFlags) -> Ended {
+    if flags.json || flags.rounds.is_some() {
+        return Err(Failure::usage("--what degraded takes no --json or --rounds"));
+    }
+    #[cfg(any(feature = "kafka", feature = "rocketmq"))]
+    return degraded::run(flags);
     #[cfg(not(any(feature = "kafka", feature = "rocketmq")))]
     Err(crate::again::with(flags.broker.name()))
 }

@@ -1,5 +1,6 @@
 //! A temporary RocketMQ cluster of two brokers and a proxy. Topics are on its first broker.
 
+use std::fs::File;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -9,7 +10,8 @@ use serde_json::json;
 
 use super::Entry;
 use super::rocketmq::failed;
-use crate::brokers::{Access, Broker, Place};
+use crate::brokers::{Access, Broker, Place, Running};
+use crate::folders::unused_folder;
 use crate::outcome::{Ended, Failure, say};
 
 const CREATE_TOPIC: i32 = 17;
@@ -19,11 +21,14 @@ const CREATE_GROUP: i32 = 200;
 
 /// A guard that kills the servers and deletes their data, because `brokers down` does not know
 /// these servers.
-struct Servers(Place);
+struct Servers {
+    place: Place,
+    _folder_lock: File,
+}
 
 impl Drop for Servers {
     fn drop(&mut self) {
-        if let Err(failure) = self.0.discard() {
+        if let Err(failure) = self.place.discard() {
             say(&failure.to_string());
         }
     }
@@ -36,7 +41,7 @@ pub(super) struct Cluster {
     route: Arc<Route>,
     name_server: String,
     proxy: String,
-    _servers: Servers,
+    servers: Servers,
 }
 
 impl Cluster {
@@ -45,15 +50,22 @@ impl Cluster {
         let mut place = Place::usual(Broker::Rocketmq).reached(access);
         // Use a separate folder, so that the user's messages in the folder of `brokers up` are not
         // deleted.
-        place.folder.as_mut_os_string().push("-peers");
+        let name = place.folder.file_name().unwrap_or_default().to_string_lossy();
+        let (folder, _folder_lock) = unused_folder(&format!("{name}-peers"))?;
+        place.folder = folder;
         place.discard()?;
-        let servers = Servers(place);
-        let running = servers.0.up()?;
+        let servers = Servers { place, _folder_lock };
+        let running = servers.place.up()?;
         say(&running.to_string());
         let client = Client::new([&running.address]).map_err(failed("connect"))?;
         let route = client.route("DefaultCluster").map_err(failed("find the brokers"))?;
         let proxy = running.proxy.unwrap_or_default();
-        Ok(Self { client, route, name_server: running.address, proxy, _servers: servers })
+        Ok(Self { client, route, name_server: running.address, proxy, servers })
+    }
+
+    /// Starts the servers that are not running.
+    pub(super) fn up(&self) -> Ended<Running> {
+        self.servers.place.up()
     }
 
     pub(super) fn client(&self) -> &Client {
@@ -99,13 +111,18 @@ impl Cluster {
         }
     }
 
-    /// Creates a group that starts at the first message. `is_orderly` matters only to gRPC
-    /// consumers.
-    pub(super) fn create_group(&self, entry: &Entry<'_>, is_orderly: bool) -> Ended {
-        let group = json!({"groupName": entry.group, "consumeMessageOrderly": is_orderly});
+    /// Creates a group on every broker. `is_orderly` matters only to gRPC consumers.
+    pub(super) fn register_group(&self, name: &str, is_orderly: bool) -> Ended {
+        let group = json!({"groupName": name, "consumeMessageOrderly": is_orderly});
         for address in self.brokers() {
             self.request(address, CREATE_GROUP, Vec::new(), group.to_string().into())?;
         }
+        Ok(())
+    }
+
+    /// Creates a group that starts at the first message.
+    pub(super) fn create_group(&self, entry: &Entry<'_>, is_orderly: bool) -> Ended {
+        self.register_group(entry.group, is_orderly)?;
         let route = self.client.route(entry.topic).map_err(failed("find the topic"))?;
         let commit = |queue: &_| self.client.commit(entry.group, *queue, Watermark::ZERO);
         route.readable().iter().try_for_each(commit).map_err(failed("store the start"))
@@ -131,7 +148,7 @@ impl Cluster {
         Ok(previous)
     }
 
-    fn first_broker(&self) -> &str {
+    pub(super) fn first_broker(&self) -> &str {
         self.brokers().next().unwrap_or_default()
     }
 

@@ -4,13 +4,13 @@
 //! `case` lists the cases, `script` runs one, and `judge` has the bounds. Calls only sleep, so
 //! several cases run concurrently, each in its own consumer group.
 
-mod calls;
-mod case;
-mod group;
+pub(super) mod calls;
+pub(super) mod case;
+pub(super) mod group;
 mod judge;
-mod launcher;
-mod machine;
-mod member;
+pub(super) mod launcher;
+pub(super) mod machine;
+pub(super) mod member;
 mod script;
 mod session;
 mod table;
@@ -41,9 +41,10 @@ struct Run {
 /// Runs the cases that match one of the patterns, or all if there is none.
 pub(super) fn run(broker: Broker, patterns: &[String]) -> Ended {
     let cases = case::select(broker, patterns)?;
-    let launcher = Launcher::new(broker, contest::address(broker)?, &cases)?;
+    let address = contest::address(broker)?;
+    let launcher = Launcher::new("handover", cases.iter().map(|case| case.client), None)?;
     let start = Instant::now();
-    let (runs, stall) = machine::with_longest_stall(|| run_overlapped(&launcher, &cases));
+    let (runs, stall) = machine::with_longest_stall(|| run_overlapped(&launcher, &address, &cases));
     let runs = runs?;
     write(&table::markdown(&runs))?;
     let (seconds, logs) = (start.elapsed().as_secs(), launcher.logs().display());
@@ -60,18 +61,18 @@ pub(super) fn run(broker: Broker, patterns: &[String]) -> Ended {
 }
 
 /// Starts the longest cases first, and returns the runs in the order of `cases`.
-fn run_overlapped(launcher: &Launcher, cases: &[Case]) -> Ended<Vec<Run>> {
+fn run_overlapped(launcher: &Launcher, address: &str, cases: &[Case]) -> Ended<Vec<Run>> {
     // Cases share a backlog unless they write to the topic.
     let topic_of = |index: usize| (cases[index].backlog(), cases[index].live().map(|_| index));
     let mut topics = HashMap::new();
     for (index, case) in cases.iter().enumerate() {
         if let Entry::Vacant(entry) = topics.entry(topic_of(index)) {
-            entry.insert(Topic::create(case.client.broker(), launcher.address(), case.backlog())?);
+            entry.insert(Topic::create(case.client.broker(), address, case.backlog())?);
         }
     }
     let run = |index: usize| {
         let case = cases[index];
-        let measured = script::run(launcher, &case, &topics[&topic_of(index)]);
+        let measured = script::run(launcher, address, &case, &topics[&topic_of(index)]);
         match &measured {
             Ok(measured) => say(&format!("{case}: {measured}")),
             Err(failure) => say(&format!("{case}: {failure}")),

@@ -7,11 +7,11 @@
 
 mod case;
 mod producer;
-mod relay;
 mod results;
 
 use std::collections::HashMap;
 use std::process::Command;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -19,12 +19,12 @@ use std::time::{Duration, Instant};
 use keylane_source::QueueId;
 
 use super::cluster::Cluster;
+use super::relay::{Link, Relay};
 use super::windows::{self, Schedule};
 use super::{Entry, PeersFlags, Printed, contest, member, printed, rocketmq, unique_name, write};
 use crate::brokers::{Access, Broker};
 use crate::outcome::{Ended, Failure, say};
 use case::{CALL, Case, Client, Program, Variant};
-use relay::Relay;
 use results::Row;
 
 const SCHEDULE: Schedule = Schedule { warm_up_s: 3, window_s: 1, rounds: 3 };
@@ -103,8 +103,9 @@ impl Bench {
         let entry = Entry { setting: &setting, topic: &topic, group: &unique_name("g"), within };
         self.cluster.create_group(&entry, false)?;
 
-        let relay = self.relay(case)?;
-        let mut command = self.command(client, relay.address(), &entry);
+        let link = Link::unlimited(Duration::from_millis(case.round_trip_ms.into()));
+        let relay = self.relay(case, &link)?;
+        let mut command = self.command(client, &relay.address(), &entry);
         command.env(windows::VARIABLE, schedule.encode());
         if case.variant == Variant::Tag {
             command.env(member::TAG_VARIABLE, producer::SELECTED);
@@ -117,7 +118,7 @@ impl Bench {
         let Some(windows) = &printed.windows else {
             return Err(Failure::other(name, "it received no message"));
         };
-        if relay.bytes() < printed.delivered * producer::BODY_BYTES as u64 {
+        if link.bytes() < printed.delivered * producer::BODY_BYTES as u64 {
             return Err(Failure::other(name, "it bypassed the relay"));
         }
         Ok(Row::new(case, client, bare_rate, &printed, windows))
@@ -143,12 +144,12 @@ impl Bench {
         Ok(topic)
     }
 
-    fn relay(&self, case: Case) -> Ended<Relay> {
+    fn relay(&self, case: Case, link: &Arc<Link>) -> Ended<Relay> {
         let servers = match case.variant {
             Variant::Proxy => vec![self.cluster.proxy()],
             _ => [self.cluster.name_server()].into_iter().chain(self.cluster.brokers()).collect(),
         };
-        Relay::start(&servers, Duration::from_millis(case.round_trip_ms.into()))
+        Relay::start(Broker::Rocketmq, &servers, link)
             .map_err(|error| Failure::other("start the relay", error))
     }
 

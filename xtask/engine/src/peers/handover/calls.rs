@@ -1,21 +1,22 @@
 //! The calls that a group's members report, and the repeats, overlaps and reorderings among them.
 
 use std::fmt;
+use std::ops::AddAssign;
 
 /// A call that has returned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Call {
-    pub(super) queue: u32,
-    pub(super) offset: u64,
+pub(crate) struct Call {
+    pub(crate) queue: u32,
+    pub(crate) offset: u64,
     /// Microseconds since 1970. All members run on one machine.
-    pub(super) start_us: u64,
-    pub(super) end_us: u64,
-    pub(super) key: u64,
-    pub(super) has_failed: bool,
+    pub(crate) start_us: u64,
+    pub(crate) end_us: u64,
+    pub(crate) key: u64,
+    pub(crate) has_failed: bool,
 }
 
 impl Call {
-    pub(super) fn parse(line: &str) -> Option<Self> {
+    pub(crate) fn parse(line: &str) -> Option<Self> {
         let mut fields = line.split_ascii_whitespace();
         let mut number = || fields.next()?.parse::<u64>().ok();
         let (queue, offset) = (number()?.try_into().ok()?, number()?);
@@ -34,18 +35,26 @@ impl fmt::Display for Call {
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Faults {
+pub(crate) struct Faults {
     /// Successful calls for a message that had succeeded before.
-    pub(super) repeats: usize,
+    pub(crate) repeats: usize,
     /// Calls that started while another call of their key ran.
-    pub(super) overlaps: usize,
+    pub(crate) overlaps: usize,
     /// Calls that overtook an earlier message of their key. A key may go back, but must then
     /// continue in order.
-    pub(super) reordered: usize,
+    pub(crate) reordered: usize,
+}
+
+impl AddAssign for Faults {
+    fn add_assign(&mut self, other: Self) {
+        self.repeats += other.repeats;
+        self.overlaps += other.overlaps;
+        self.reordered += other.reordered;
+    }
 }
 
 impl Faults {
-    pub(super) fn among(mut calls: Vec<Call>) -> Self {
+    pub(crate) fn among(mut calls: Vec<Call>) -> Self {
         calls.sort_by_key(|call| (call.key, call.start_us, call.end_us));
         let mut faults = Self::default();
         for calls in calls.chunk_by(|a, b| a.key == b.key) {

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use super::launcher::{ClientIds, Program};
 use super::member::{Failures, Protocol};
 use super::topic::{Backlog, Live, Spread};
 use crate::brokers::Broker;
@@ -59,7 +60,7 @@ pub(super) enum Traffic {
 
 /// A column of the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Client {
+pub(crate) enum Client {
     /// Keylane on RocketMQ with a state topic.
     State,
     /// Keylane on RocketMQ without a state topic, so that handovers rely on levelling.
@@ -75,11 +76,11 @@ pub(super) enum Client {
 }
 
 impl Client {
-    pub(super) fn broker(self) -> Broker {
+    pub(crate) fn broker(self) -> Broker {
         if matches!(self, Self::Kafka | Self::Loop) { Broker::Kafka } else { Broker::Rocketmq }
     }
 
-    pub(super) fn is_keylane(self) -> bool {
+    pub(crate) fn is_keylane(self) -> bool {
         !matches!(self, Self::Java | Self::Loop)
     }
 }
@@ -173,8 +174,21 @@ impl Case {
         Backlog { queues, spread, messages }
     }
 
-    pub(super) fn has_tenants(&self) -> bool {
-        matches!(self.traffic, Traffic::Tenants | Traffic::EvenTenants)
+    pub(super) fn program(&self, address: &str, topic: &str) -> Program {
+        let is_join = self.event == Event::Join;
+        Program {
+            name: self.to_string(),
+            client: self.client,
+            address: address.to_owned(),
+            topics: topic.to_owned(),
+            keyed_queues: None,
+            call: self.call,
+            failures: self.failures(),
+            // Both brokers assign in the order of client ids, so the new member gets the hot key.
+            client_ids: if is_join { ClientIds::Ascending } else { ClientIds::Default },
+            protocol: self.protocol,
+            has_tenants: matches!(self.traffic, Traffic::Tenants | Traffic::EvenTenants),
+        }
     }
 
     pub(super) fn live(&self) -> Option<Live> {
@@ -186,7 +200,7 @@ impl Case {
         }
     }
 
-    pub(super) fn failures(&self) -> Failures {
+    fn failures(&self) -> Failures {
         match self.traffic {
             Traffic::Failing => Failures { failing_keys: 20, failing_percent: 0 },
             Traffic::Stuck => Failures { failing_keys: 1, failing_percent: 0 },

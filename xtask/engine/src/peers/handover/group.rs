@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
-use std::process::{Child, Command};
+use std::process::{Child, Command, ExitStatus};
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -10,11 +10,9 @@ use std::time::{Duration, Instant};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::calls::Call;
-use super::case::Case;
-use super::launcher::{Launcher, Pace, Seat};
-use super::member::{CALLED, Protocol, STARTED};
+use super::launcher::{Launcher, Pace, Program, Seat};
+use super::member::{CALLED, LOST, NOT_READY, Protocol, READY, STARTED};
 use super::session;
-use super::topic::Topic;
 use crate::outcome::{Ended, Failure};
 use crate::peers::timed::now_us;
 use crate::peers::unique_name;
@@ -22,119 +20,166 @@ use crate::peers::unique_name;
 /// The timeout of each wait. It covers a slow call, followed by the expiry of a RocketMQ lock.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How many messages the group must read past each queue's highest finished offset. Every shard
-/// gets some of these messages, so by then every shard has made all its redeliveries.
-const MARGIN: u64 = 500;
 
 /// The member processes of one consumer group. Dropping it kills those that still run.
-pub(super) struct Group<'a> {
+pub(crate) struct Group<'a> {
     launcher: &'a Launcher,
-    case: &'a Case,
-    topic: &'a Topic,
+    program: Program,
     name: String,
     members: Vec<Process>,
 }
 
 /// A member's index in its group.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct MemberId(usize);
+pub(crate) struct MemberId(usize);
 
 struct Process {
     child: Child,
-    /// The thread that reads the process's output. `None` once the member has been stopped or
-    /// killed.
+    /// The thread that reads the process's output. `None` once the output has been read.
     reader: Option<JoinHandle<()>>,
     report: Arc<Mutex<Report>>,
 }
 
 /// What one member has printed.
 #[derive(Default)]
-pub(super) struct Report {
+pub(crate) struct Report {
     /// When the member started its client, which excludes a JVM's start-up.
-    pub(super) started_us: u64,
-    pub(super) has_called: bool,
-    pub(super) calls: Vec<Call>,
+    pub(crate) started_us: u64,
+    /// When the member was told to stop.
+    pub(crate) stopped_us: Option<u64>,
+    /// When the member became ready, or not ready.
+    pub(crate) readiness: Vec<(u64, bool)>,
+    pub(crate) lost_locks: usize,
+    pub(crate) has_called: bool,
+    pub(crate) calls: Vec<Call>,
     /// The start times of the member's first and last call in each queue.
-    pub(super) queues: BTreeMap<u32, (u64, u64)>,
+    pub(crate) queues: BTreeMap<u32, (u64, u64)>,
 }
 
 impl<'a> Group<'a> {
-    pub(super) fn new(launcher: &'a Launcher, case: &'a Case, topic: &'a Topic) -> Ended<Self> {
-        let name = unique_name(&case.to_string());
-        if case.protocol == Some(Protocol::Kip848) {
-            session::use_defaults(launcher.address(), &name)
+    pub(crate) fn new(launcher: &'a Launcher, program: Program) -> Ended<Self> {
+        let name = unique_name(&program.name);
+        if program.protocol == Some(Protocol::Kip848) {
+            session::use_defaults(&program.address, &name)
                 .map_err(|error| Failure::other(format!("configure group {name}"), error))?;
         }
-        Ok(Self { launcher, case, topic, name, members: Vec::new() })
+        Ok(Self { launcher, program, name, members: Vec::new() })
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.name
     }
 
     /// Starts a member, and waits until its first call begins.
-    pub(super) fn join(&mut self, pace: Pace) -> Ended<MemberId> {
+    pub(crate) fn join(&mut self, pace: Pace) -> Ended<MemberId> {
         let member = self.start(pace)?;
         self.until("a new member's first call", |group| group.report(member).has_called)?;
         Ok(member)
     }
 
-    pub(super) fn start(&mut self, pace: Pace) -> Ended<MemberId> {
+    pub(crate) fn start(&mut self, pace: Pace) -> Ended<MemberId> {
+        self.start_at(&self.program.address.clone(), pace)
+    }
+
+    /// Starts a member that reaches the cluster through this address.
+    pub(crate) fn start_at(&mut self, address: &str, pace: Pace) -> Ended<MemberId> {
         let index = self.members.len();
-        let seat = Seat { topic: self.topic.name(), group: &self.name, index, pace };
-        let child = self.launcher.spawn(self.case, &seat);
+        let seat = Seat { address, group: &self.name, index, pace };
+        let child = self.launcher.spawn(&self.program, &seat);
         let mut child = child.map_err(|error| Failure::other("start a member", error))?;
         let output = child.stdout.take().map(BufReader::new);
         let report = Arc::<Mutex<Report>>::default();
         let shared = Arc::clone(&report);
-        let reader = output.map(|output| thread::spawn(move || read(output, &shared)));
+        let keyed_queues = self.program.keyed_queues;
+        let reader =
+            output.map(|output| thread::spawn(move || read(output, keyed_queues, &shared)));
         self.members.push(Process { child, reader, report });
         Ok(MemberId(index))
     }
 
-    pub(super) fn report(&self, member: MemberId) -> MutexGuard<'_, Report> {
+    pub(crate) fn report(&self, member: MemberId) -> MutexGuard<'_, Report> {
         self.members[member.0].report.lock()
     }
 
-    pub(super) fn reports(&self) -> impl Iterator<Item = MutexGuard<'_, Report>> {
+    pub(crate) fn reports(&self) -> impl Iterator<Item = MutexGuard<'_, Report>> {
         self.members.iter().map(|member| member.report.lock())
     }
 
+    /// The number of calls that the members have reported.
+    pub(crate) fn calls(&self) -> usize {
+        self.reports().map(|report| report.calls.len()).sum()
+    }
+
+    pub(crate) fn has_called_since(&self, queue: u32, since_us: u64) -> bool {
+        let last_us = |report: &Report| report.queues.get(&queue).map(|(_, last_us)| *last_us);
+        self.reports().any(|report| last_us(&report) > Some(since_us))
+    }
+
+    /// The number of warnings and errors that the members have logged.
+    pub(crate) fn log_lines(&self) -> Ended<usize> {
+        let lines = (0..self.members.len()).map(|it| self.launcher.log_lines(&self.program, it));
+        lines.sum::<Result<_, _>>().map_err(|error| Failure::other("read a member's log", error))
+    }
+
     /// Stops a member cleanly, and returns the time until its exit.
-    pub(super) fn stop(&mut self, member: MemberId) -> Ended<Duration> {
+    pub(crate) fn stop(&mut self, member: MemberId) -> Ended<Duration> {
+        self.begin_stop(member)?;
+        let start = Instant::now();
+        match self.wait_for_exit(member)? {
+            status if status.success() => Ok(start.elapsed()),
+            status => Err(Failure::Broken(format!("a stop ended with {status}"))),
+        }
+    }
+
+    /// Tells a member to stop cleanly.
+    pub(crate) fn begin_stop(&mut self, member: MemberId) -> Ended {
         let process = &mut self.members[member.0];
-        if self.case.client.is_keylane() {
-            let terminate = format!("kill -TERM {}", process.child.id());
-            let sent = Command::new("sh").args(["-c", &terminate]).status();
-            sent.map_err(|error| Failure::other(terminate, error))?;
-        } else {
-            drop(process.child.stdin.take());
+        process.report.lock().stopped_us = Some(now_us());
+        if self.program.client.is_keylane() {
+            return signal("TERM", process.child.id());
         }
-        let (start, reader) = (Instant::now(), process.reader.take());
+        drop(process.child.stdin.take());
+        Ok(())
+    }
+
+    /// Waits for the members that were told to stop, and returns how many exited with an error.
+    pub(crate) fn wait_for_stops(&mut self) -> Ended<usize> {
+        let mut failed = 0;
+        for member in (0..self.members.len()).map(MemberId) {
+            if self.report(member).stopped_us.is_some() {
+                failed += usize::from(!self.wait_for_exit(member)?.success());
+            }
+        }
+        Ok(failed)
+    }
+
+    fn wait_for_exit(&mut self, member: MemberId) -> Ended<ExitStatus> {
+        let reader = self.members[member.0].reader.take();
         self.until("a member's exit", |_| reader.as_ref().is_none_or(JoinHandle::is_finished))?;
-        match self.members[member.0].child.wait() {
-            Ok(status) if status.success() => Ok(start.elapsed()),
-            Ok(status) => Err(Failure::Broken(format!("a stop ended with {status}"))),
-            Err(error) => Err(Failure::other("stop a member", error)),
-        }
+        self.members[member.0].child.wait().map_err(|error| Failure::other("stop a member", error))
     }
 
     /// Sends SIGKILL, and reads the rest of the member's output.
-    pub(super) fn kill(&mut self, member: MemberId) {
+    pub(crate) fn kill(&mut self, member: MemberId) {
         self.members[member.0].kill();
     }
 
-    /// The offset in each queue below which the group has to finish every message.
-    pub(super) fn targets(&self) -> Vec<u64> {
-        let mut targets = vec![MARGIN; self.topic.queues() as usize];
+    /// The offset in each queue below which the group has to finish every message: `margin` past
+    /// the highest one that it has called, unless the queue ends before.
+    pub(crate) fn targets(&self, ends: &[u64], margin: u64) -> Vec<u64> {
+        let mut targets = vec![margin; ends.len()];
         for report in self.reports() {
             for call in &report.calls {
                 let target = &mut targets[call.queue as usize];
-                *target = (call.offset + 1 + MARGIN).max(*target);
+                *target = (call.offset + 1 + margin).max(*target);
             }
         }
-        (0..).zip(targets).map(|(queue, target)| target.min(self.topic.end(queue))).collect()
+        ends.iter().zip(targets).map(|(end, target)| target.min(*end)).collect()
     }
 
     /// Makes all further calls succeed at once, and waits until all messages below the target
-    /// offsets are finished. Returns each member's calls.
-    pub(super) fn finish(mut self, targets: &[u64]) -> Ended<Vec<Vec<Call>>> {
+    /// offsets are finished. Returns how many were still missing at the timeout.
+    pub(crate) fn drain(&mut self, targets: &[u64]) -> Ended<u64> {
         for input in self.members.iter_mut().filter_map(|member| member.child.stdin.as_mut()) {
             // The write fails for members that have exited. Ignore that here, because `until`
             // reports unexpected exits.
@@ -144,7 +189,8 @@ impl<'a> Group<'a> {
             targets.iter().map(|target| (0..*target).map(|_| true).collect()).collect();
         let mut missing: u64 = targets.iter().sum();
         let mut seen = vec![0; self.members.len()];
-        let finished = self.until("the remaining messages", |group| {
+        let start = Instant::now();
+        self.until("the remaining messages", |group| {
             for (report, seen) in group.reports().zip(&mut seen) {
                 for call in report.calls[*seen..].iter().filter(|call| !call.has_failed) {
                     let offset = usize::try_from(call.offset).unwrap_or(usize::MAX);
@@ -153,19 +199,23 @@ impl<'a> Group<'a> {
                 }
                 *seen = report.calls.len();
             }
-            missing == 0
-        });
-        finished
-            .map_err(|why| Failure::Broken(format!("{missing} messages are missing: {why}")))?;
+            // Ends just before `until` would fail.
+            missing == 0 || start.elapsed() + Duration::from_secs(5) > WAIT_TIMEOUT
+        })?;
+        Ok(missing)
+    }
+
+    /// Kills the members, and returns what each has reported.
+    pub(crate) fn take_reports(&mut self) -> Vec<Report> {
         self.members.iter_mut().for_each(Process::kill);
-        Ok(self.reports().map(|mut report| std::mem::take(&mut report.calls)).collect())
+        self.reports().map(|mut report| std::mem::take(&mut *report)).collect()
     }
 
     /// Waits for a condition. Fails if a member ends by itself.
-    pub(super) fn until(&mut self, what: &str, mut holds: impl FnMut(&Self) -> bool) -> Ended {
+    pub(crate) fn until(&mut self, what: &str, mut holds: impl FnMut(&Self) -> bool) -> Ended {
         let start = Instant::now();
         while !holds(self) {
-            let mut running = self.members.iter_mut().filter(|member| member.reader.is_some());
+            let mut running = self.members.iter_mut().filter(|member| member.should_run());
             let why = match running.find_map(|member| member.child.try_wait().ok().flatten()) {
                 Some(status) => format!("a member has ended with {status}"),
                 None if start.elapsed() > WAIT_TIMEOUT => format!("not within {WAIT_TIMEOUT:?}"),
@@ -182,10 +232,13 @@ impl<'a> Group<'a> {
 
 /// Reads a member's output into its report. Ignores unknown lines, which a client library may
 /// print.
-fn read(output: impl BufRead, report: &Mutex<Report>) {
+fn read(output: impl BufRead, keyed_queues: Option<u32>, report: &Mutex<Report>) {
     for line in output.lines().map_while(Result::ok) {
         let mut report = report.lock();
-        if let Some(call) = Call::parse(&line) {
+        if let Some(mut call) = Call::parse(&line) {
+            if let Some(queues) = keyed_queues {
+                call.queue = u32::try_from(call.key % u64::from(queues)).expect("below a u32");
+            }
             let (first, last) = report.queues.entry(call.queue).or_insert((u64::MAX, 0));
             (*first, *last) = (call.start_us.min(*first), call.start_us.max(*last));
             report.calls.push(call);
@@ -193,11 +246,27 @@ fn read(output: impl BufRead, report: &Mutex<Report>) {
             report.started_us = now_us();
         } else if line == CALLED {
             report.has_called = true;
+        } else if line == READY || line == NOT_READY {
+            report.readiness.push((now_us(), line == READY));
+        } else if line == LOST {
+            report.lost_locks += 1;
         }
     }
 }
 
+/// Sends a signal, such as `TERM`, to a process that this program has started.
+pub(crate) fn signal(name: &str, pid: u32) -> Ended {
+    let command = format!("kill -{name} {pid}");
+    let sent = Command::new("sh").args(["-c", &command]).status();
+    sent.map(drop).map_err(|error| Failure::other(command, error))
+}
+
 impl Process {
+    /// Returns whether the member has been neither stopped nor killed.
+    fn should_run(&self) -> bool {
+        self.reader.is_some() && self.report.lock().stopped_us.is_none()
+    }
+
     fn kill(&mut self) {
         // It may have exited already.
         _ = self.child.kill();

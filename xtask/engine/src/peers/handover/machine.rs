@@ -43,7 +43,7 @@ fn ticks() -> Option<(u64, u64)> {
 
 /// Calls `run`, and returns its result together with the longest delay of a timer during the call.
 /// A long delay reveals an overloaded machine.
-pub(super) fn with_longest_stall<T: Send>(run: impl FnOnce() -> T + Send) -> (T, Duration) {
+pub(crate) fn with_longest_stall<T: Send>(run: impl FnOnce() -> T + Send) -> (T, Duration) {
     const TICK: Duration = Duration::from_millis(100);
     thread::scope(|scope| {
         let (running, mut longest) = (scope.spawn(run), Duration::ZERO);

@@ -3,7 +3,8 @@
 //!
 //! It prints [`STARTED`] before it starts its client, [`CALLED`] when its first call begins, and a
 //! [`Call`] after each call. After a line on its standard input, calls succeed at once. It stops
-//! when that input ends, so that it does not outlive the run.
+//! when that input ends, so that it does not outlive the run. Keylane also prints [`READY`],
+//! [`NOT_READY`] and [`LOST`].
 
 use std::io::{self, Write};
 use std::sync::Once;
@@ -11,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use keylane::{BoxError, Consumer, Outcome, Tenants, listen};
+use keylane::{BoxError, Consumer, Event, Outcome, Tenants, listen};
 use keylane_source::Source;
 use keylane_testkit::workload::Prng;
 
@@ -22,18 +23,23 @@ use crate::peers::timed::now_us;
 
 pub(super) const STARTED: &str = "started";
 pub(super) const CALLED: &str = "called";
+pub(super) const READY: &str = "ready";
+pub(super) const NOT_READY: &str = "not ready";
+/// A queue or its lock was lost.
+pub(super) const LOST: &str = "lost";
 /// The number of shards, as in the README's program.
 pub(super) const SHARDS: usize = 64;
 const TENANTS: u64 = 100;
 
 static IS_INSTANT: AtomicBool = AtomicBool::new(false);
 
-/// Runs one member of a group for `peers --what handover`
+/// Runs one member of a group for `peers --what handover` and `degraded`
 #[derive(Debug, Args)]
 pub(crate) struct GroupMemberFlags {
     broker: Broker,
     address: String,
-    topic: String,
+    /// The topics, separated by commas
+    topics: String,
     group: String,
     /// How long each call sleeps, in milliseconds
     call_ms: u64,
@@ -60,13 +66,13 @@ pub(crate) struct GroupMemberFlags {
 }
 
 #[derive(Debug, Clone, Copy, Default, Args)]
-pub(super) struct Failures {
+pub(crate) struct Failures {
     /// The keys below this number always fail
     #[arg(default_value_t = 0)]
-    pub(super) failing_keys: u64,
+    pub(crate) failing_keys: u64,
     /// The percentage of other calls that fail
     #[arg(default_value_t = 0)]
-    pub(super) failing_percent: u64,
+    pub(crate) failing_percent: u64,
 }
 
 /// The duration and the failures of a member's calls.
@@ -78,7 +84,7 @@ struct Work {
 
 /// Kafka's rebalance protocols.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(super) enum Protocol {
+pub(crate) enum Protocol {
     Eager,
     Cooperative,
     #[value(name = "KIP-848")]
@@ -120,7 +126,7 @@ fn consume(flags: &GroupMemberFlags, work: Work) -> Result<(), BoxError> {
         work.call(message.queue().index(), message.offset().get(), message.key())?;
         Ok(Outcome::Done)
     });
-    let mut builder = Consumer::builder(source(flags)?).shards(SHARDS);
+    let mut builder = Consumer::builder(source(flags)?).shards(SHARDS).observer(report);
     if flags.tenants {
         let tenants = Tenants::by(|it| Ok(Some((number(it.key())? % TENANTS).to_string().into())));
         builder = builder.tenants(tenants.version(1));
@@ -135,6 +141,17 @@ fn consume(flags: &GroupMemberFlags, work: Work) -> Result<(), BoxError> {
     });
     say(&consumer.wait()?.to_string());
     Ok(())
+}
+
+fn report(event: &Event) {
+    let line = match event {
+        Event::Ready => READY,
+        Event::NotReady { .. } => NOT_READY,
+        Event::LockLost { .. } | Event::Lost { .. } => LOST,
+        _ => return,
+    };
+    // Ignore an error here: the write after the next call reports the same error.
+    _ = io::stdout().write_all(format!("{line}\n").as_bytes());
 }
 
 impl Work {
@@ -166,11 +183,14 @@ fn until_input_ends() {
 }
 
 fn source(flags: &GroupMemberFlags) -> Result<Box<dyn Source>, BoxError> {
-    let GroupMemberFlags { address, topic, group, client_id, .. } = flags;
+    let GroupMemberFlags { address, topics, group, client_id, .. } = flags;
     match flags.broker {
         #[cfg(feature = "rocketmq")]
         Broker::Rocketmq => {
-            let mut config = keylane_rocketmq::Config::new([address], group).subscribe(topic, "*");
+            let mut config = keylane_rocketmq::Config::new([address], group);
+            for topic in topics.split(',') {
+                config = config.subscribe(topic, "*");
+            }
             if let Some(id) = client_id {
                 config = config.client_id(id);
             }
@@ -181,7 +201,8 @@ fn source(flags: &GroupMemberFlags) -> Result<Box<dyn Source>, BoxError> {
         }
         #[cfg(feature = "kafka")]
         Broker::Kafka => {
-            let mut source = keylane_kafka::KafkaSource::builder(address, group).subscribe([topic]);
+            let mut source =
+                keylane_kafka::KafkaSource::builder(address, group).subscribe(topics.split(','));
             if let Some(id) = client_id {
                 source = source.set("client.id", id);
             }
@@ -196,11 +217,13 @@ fn source(flags: &GroupMemberFlags) -> Result<Box<dyn Source>, BoxError> {
 }
 
 /// librdkafka's at-least-once pattern: an offset is stored after its call, and committed
-/// periodically, before a revocation and at the close.
+/// periodically, before a revocation and at the close. librdkafka recovers from all errors but fatal
+/// ones, so the loop only logs them.
 #[cfg(feature = "kafka")]
 fn plain_loop(flags: &GroupMemberFlags, work: Work) -> Result<(), BoxError> {
     use rdkafka::Message;
     use rdkafka::consumer::{BaseConsumer, Consumer};
+    use rdkafka::error::KafkaError;
 
     let (name, value) = flags.protocol.unwrap_or(Protocol::Eager).property();
     let consumer: BaseConsumer = rdkafka::ClientConfig::new()
@@ -208,13 +231,20 @@ fn plain_loop(flags: &GroupMemberFlags, work: Work) -> Result<(), BoxError> {
         .set("group.id", &flags.group)
         .set("auto.offset.reset", "earliest")
         .set("enable.auto.offset.store", "false")
+        .set("client.id", flags.client_id.as_deref().unwrap_or("rdkafka"))
         .set(name, value)
         .create()?;
-    consumer.subscribe(&[&flags.topic])?;
+    consumer.subscribe(&flags.topics.split(',').collect::<Vec<_>>())?;
     let input = std::thread::spawn(until_input_ends);
     while !input.is_finished() {
-        let Some(message) = consumer.poll(Duration::from_millis(100)).transpose()? else {
-            continue;
+        let message = match consumer.poll(Duration::from_millis(100)) {
+            None => continue,
+            Some(Ok(message)) => message,
+            Some(Err(error @ KafkaError::MessageConsumptionFatal(_))) => return Err(error.into()),
+            Some(Err(error)) => {
+                log::warn!("{error}");
+                continue;
+            }
         };
         work.call(message.partition().try_into()?, message.offset().try_into()?, message.key())?;
         consumer.store_offset_from_message(&message)?;

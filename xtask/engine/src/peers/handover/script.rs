@@ -18,6 +18,9 @@ use crate::peers::timed::now_us;
 
 /// How long the group runs undisturbed after each step of a deploy.
 const SETTLE: Duration = Duration::from_secs(5);
+/// How many messages the group must read past each queue's highest finished offset. Every shard
+/// gets some of these messages, so by then every shard has made all its redeliveries.
+const MARGIN: u64 = 500;
 
 /// What a case measured.
 #[derive(Debug, Clone, Copy, Default)]
@@ -59,18 +62,28 @@ pub(super) fn expected_duration(case: &Case) -> Duration {
     warm_up_time(case) + Duration::from_secs(event)
 }
 
-pub(super) fn run(launcher: &Launcher, case: &Case, topic: &Topic) -> Ended<Measured> {
-    let mut group = Group::new(launcher, case, topic)?;
+pub(super) fn run(
+    launcher: &Launcher,
+    address: &str,
+    case: &Case,
+    topic: &Topic,
+) -> Ended<Measured> {
+    let mut group = Group::new(launcher, case.program(address, topic.name()))?;
     let first = group.join(Pace::OfCase)?;
     let (event_us, mut measured) = with_live_messages(case, topic, || {
         warm_up(&mut group, case, first)?;
         Ok((now_us(), run_event(&mut group, case, first)?))
     })?;
-    let targets = group.targets();
+    let ends: Vec<_> = (0..topic.queues()).map(|queue| topic.end(queue)).collect();
+    let targets = group.targets(&ends, MARGIN);
     if matches!(case.event, Event::Stop | Event::Kill) {
         group.start(Pace::Instant)?;
     }
-    let calls = group.finish(&targets)?.concat();
+    let missing = group.drain(&targets)?;
+    if missing > 0 {
+        return Err(Failure::Broken(format!("{missing} messages are missing")));
+    }
+    let calls: Vec<_> = group.take_reports().into_iter().flat_map(|report| report.calls).collect();
     if matches!(case.traffic, Traffic::Lagging | Traffic::Mixed) {
         measured.wait = Some(longest_wait(&calls, topic, event_us)?);
     }
@@ -142,13 +155,9 @@ fn deploy(group: &mut Group<'_>, case: &Case, first: MemberId) -> Ended<Option<D
     let settle = |group: &mut Group<'_>| {
         thread::sleep(SETTLE);
         let since_us = now_us();
-        let is_served = |group: &Group<'_>, queue| {
-            group
-                .reports()
-                .any(|it| it.queues.get(&queue).is_some_and(|(_, last)| *last > since_us))
-        };
         group.until("a call in each queue", |group| {
-            !is_timed || (0..case.backlog().queues).all(|queue| is_served(group, queue))
+            !is_timed
+                || (0..case.backlog().queues).all(|queue| group.has_called_since(queue, since_us))
         })
     };
     let second = group.join(Pace::OfCase)?;

@@ -17,8 +17,9 @@ import org.apache.rocketmq.common.message.MessageExt;
  * microseconds since 1970, key, and "failed" if it has. After a line on its standard input, calls
  * succeed at once. When that input ends, it leaves the group and prints "left".
  *
- * <p>Arguments: NAME_SERVER TOPIC GROUP WORK_MILLIS [FAILING_KEYS FAILING_PERCENT]. With the last
- * two, keys are numbers: those below FAILING_KEYS always fail, and so does that share of other calls.
+ * <p>Arguments: NAME_SERVER TOPICS GROUP WORK_MILLIS [FAILING_KEYS FAILING_PERCENT]. Commas separate
+ * the topics. With the last two, keys are numbers: those below FAILING_KEYS always fail, and so does
+ * that share of other calls.
  */
 public final class GroupMember {
   private static final AtomicBoolean CALLED = new AtomicBoolean();
@@ -26,7 +27,7 @@ public final class GroupMember {
 
   public static void main(String[] args) throws Exception {
     if (args.length != 4 && args.length != 6) {
-      System.err.println("wanted: NAME_SERVER TOPIC GROUP WORK_MILLIS [FAILING_KEYS FAILING_PERCENT]");
+      System.err.println("wanted: NAME_SERVER TOPICS GROUP WORK_MILLIS [FAILING_KEYS FAILING_PERCENT]");
       System.exit(2);
     }
     long work = Long.parseLong(args[3]);
@@ -66,7 +67,9 @@ public final class GroupMember {
     consumer.setConsumeMessageBatchMaxSize(1);
     // What is handled when it leaves is finished, and its offset stored.
     consumer.setAwaitTerminationMillisWhenShutdown(10_000);
-    consumer.subscribe(args[1], "*");
+    for (String topic : args[1].split(",")) {
+      consumer.subscribe(topic, "*");
+    }
     consumer.registerMessageListener(
         (MessageListenerOrderly)
             (batch, context) -> {
