@@ -9,6 +9,8 @@ use crate::report::{HoldingState, ShownKey};
 
 /// The command and method that end a hold, for use in log and health messages.
 pub(crate) const RELEASE: &str = "`keylane release` (`Consumer::release_holds`)";
+/// The command and method that lift the dead-letter budget, for use in health messages.
+pub(crate) const LIFT_BUDGET: &str = "`keylane lift-budget` (`Consumer::lift_dead_letter_budget`)";
 /// The description of the consumer's pause in health reports.
 pub(crate) const PAUSED: &str =
     "paused on request, until `Consumer::resume` (in a service, `keylane resume`)";

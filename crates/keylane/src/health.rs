@@ -117,7 +117,8 @@ pub enum ProblemKind {
     /// reported if the listener has paused all calls for ten seconds or more.
     Postponed,
     /// Exhausted, rejected or malformed messages block their keys, because the dead-letter budget
-    /// is used up.
+    /// is used up. If the messages are invalid,
+    /// [`lift_dead_letter_budget`](crate::Consumer::lift_dead_letter_budget) releases them.
     DeadLetterBudget,
     /// After repeated crashes, a queue's calls are recorded or run one at a time, or the queue
     /// holds the message that caused the crashes.

@@ -61,7 +61,7 @@ pub enum Outcome {
     Reject(String),
     /// The payload cannot be decoded.
     ///
-    /// The message is dead-lettered without retries if later messages of its topic succeed.
+    /// The message is dead-lettered without retries while other messages of its topic succeed.
     /// Otherwise the format may have changed: the [dead-letter budget](crate::DeadLetterBudget)
     /// allows one burst of dead letters, and the other messages wait. Without a budget this is
     /// [`DeadLetter`](Self::DeadLetter).

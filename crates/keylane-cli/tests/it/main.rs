@@ -7,6 +7,8 @@ mod append;
 mod brokers;
 #[cfg(feature = "forward")]
 mod forward;
+#[cfg(feature = "forward")]
+mod giving_up;
 mod group;
 mod log;
 mod scenario;

@@ -57,6 +57,11 @@ pub(crate) fn execute(
             consumer.unblock(queue, offset, it.action.into())?;
             (Done::default(), format!("unblocked {queue} offset {offset} with {:?}", it.action))
         }
+        Command::LiftBudget => {
+            let keys = target.node()?.consumer.lift_dead_letter_budget()?;
+            let what = format!("lifted the dead-letter budget, for which {keys} keys were waiting");
+            (Done { released: Some(keys), ..Done::default() }, what)
+        }
         Command::AddRule(rule, note) => {
             let rule = rule.clone().checked().map_err(Refusal::invalid)?;
             if let Target::Member(node) = target {

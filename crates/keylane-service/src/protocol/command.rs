@@ -24,6 +24,8 @@ pub enum Command {
     /// Clears the problem `state_lost`, which reports that retention has deleted the group's stored
     /// rules.
     Acknowledge,
+    /// Lifts the dead-letter budget for the messages that a member's partitions contain now.
+    LiftBudget,
     Unblock(Unblock),
     Seek(Seek),
     /// The dry run of `AddRule`. It has its own route, so that an older member cannot mistake it
@@ -116,8 +118,8 @@ impl Command {
     /// The routes whose changes are persisted, and which accept a [`Note`].
     pub(crate) const STORED: [&str; 5] = ["rules/add", "rules/remove", "limit", "pause", "resume"];
     /// The other routes that accept a POST body.
-    pub(crate) const POSTED: [&str; 6] =
-        ["release", "acknowledge", "unblock", "seek", "rules/check", "unowned"];
+    pub(crate) const POSTED: [&str; 7] =
+        ["release", "acknowledge", "lift-budget", "unblock", "seek", "rules/check", "unowned"];
 
     /// Parses a command from its route and body. `malformed` is the HTTP status for a body of the
     /// wrong shape.
@@ -133,6 +135,7 @@ impl Command {
             "resume" => from_value(body).map(|Scope { queue }| Self::Resume(queue, note)),
             "release" => Ok(Self::Release(from_value::<Held>(body).map_err(malformed)?.tenant()?)),
             "acknowledge" => from_value(body).map(|Nothing {}| Self::Acknowledge),
+            "lift-budget" => from_value(body).map(|Nothing {}| Self::LiftBudget),
             "unblock" => from_value(body).map(Self::Unblock),
             "seek" => from_value(body).map(Self::Seek),
             "rules/check" => from_value(body).map(Self::CheckRule),
@@ -156,6 +159,7 @@ impl Command {
             Self::Release(Some(tenant)) => ("release", json!({ "tenant_hex": to_hex(tenant) })),
             Self::Release(None) => ("release", json!({})),
             Self::Acknowledge => ("acknowledge", json!({})),
+            Self::LiftBudget => ("lift-budget", json!({})),
             Self::Unblock(unblock) => ("unblock", json!(unblock)),
             Self::Seek(seek) => ("seek", json!(seek)),
             Self::CheckRule(rule) => ("rules/check", json!(rule)),

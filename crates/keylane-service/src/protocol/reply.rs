@@ -31,7 +31,7 @@ object! {
         id: Option<String>,
         #[serde(skip_serializing_if = "Option::is_none")]
         stored_in: Option<String>,
-        /// The number of holds that were released.
+        /// The number of holds that were released, or of keys that waited for a lifted budget.
         #[serde(skip_serializing_if = "Option::is_none")]
         released: Option<usize>,
         /// The offset at which consumption continues after a seek.

@@ -91,6 +91,14 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
                 self.config.batch_max
             );
         }
+        if self.config.has_tenants_that_never_give_up() {
+            log::warn!(
+                target: "keylane",
+                "attempts_max does not apply while a tenant's circuit breaker is open, so a tenant \
+                 whose last messages are poison holds back the commit until another of its \
+                 messages succeeds. Also set give_up_after"
+            );
+        }
         if cfg!(panic = "abort") {
             log::warn!(
                 "the profile says panic = \"abort\": a panicking listener ends the process, and is \

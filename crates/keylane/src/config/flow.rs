@@ -145,7 +145,8 @@ impl Adaptive {
 ///
 /// [Rejected](crate::Outcome::Reject) messages have a second bucket of the same size. While nothing
 /// succeeds, at most one `burst` of rejected and [malformed](crate::Outcome::Malformed) messages is
-/// dead-lettered, however long that lasts.
+/// dead-lettered, however long that lasts. If such messages block every key,
+/// [`Consumer::lift_dead_letter_budget`](crate::Consumer::lift_dead_letter_budget) releases them.
 ///
 /// ```
 /// let budget = keylane::DeadLetterBudget::default().share(0.05).burst(100);

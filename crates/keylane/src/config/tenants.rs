@@ -24,7 +24,7 @@ pub(super) const BY_TOPIC: u64 = 1 << u32::BITS;
 ///     Ok(key.and_then(|key| Some(key.slice(..key.iter().position(|byte| *byte == b'/')?))))
 /// })
 /// .version(1)
-/// .limits(Limits::default().concurrency(8).rate(Rate::per_second(200)));
+/// .limits(Limits::default().concurrency(4).rate(Rate::per_second(200)));
 /// ```
 #[derive(Clone)]
 pub struct Tenants {
@@ -94,6 +94,20 @@ impl Tenants {
     pub fn mix_batches(mut self, mixes: bool) -> Self {
         self.mixes_batches = mixes;
         self
+    }
+}
+
+impl super::Config {
+    /// Returns whether the policy gives messages up only by `attempts_max`, which a tenant's open
+    /// breaker suspends without a time limit.
+    pub(crate) fn has_tenants_that_never_give_up(&self) -> bool {
+        let Some(tenants) = &self.tenants else { return false };
+        let inherited = Some(self.flow.breaker().unwrap_or_default());
+        let breaker = tenants.limits.circuit_breaker.unwrap_or(inherited);
+        breaker.is_some_and(|breaker| breaker.open_time_max.is_none())
+            && self.failure.limit().is_some()
+            && self.failure.give_up_after.is_none()
+            && self.failure.exhausted != super::Exhausted::Stop
     }
 }
 

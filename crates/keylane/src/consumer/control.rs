@@ -50,6 +50,26 @@ impl Consumer {
         Ok(())
     }
 
+    /// Lifts the [dead-letter budget](crate::DeadLetterBudget) for the messages that this member's
+    /// queues contain now, fetched or not. Returns the number of keys that were waiting for it.
+    ///
+    /// Use it when invalid messages block their keys, and health reports
+    /// [`DeadLetterBudget`](crate::ProblemKind::DeadLetterBudget). Each waiting message is called
+    /// again. Only a message that is then malformed, rejected or out of retries is dead-lettered,
+    /// so valid messages still run, in order.
+    ///
+    /// First make sure that the messages are at fault: during a fault such as a missing column,
+    /// this dead-letters the whole backlog of every queue. The budget still applies to later
+    /// messages, and to a queue that is read again after a rebalance, a seek or a pause.
+    ///
+    /// # Errors
+    ///
+    /// If the consumer is stopping.
+    #[doc(alias("release_malformed", "release_rejected"))]
+    pub fn lift_dead_letter_budget(&self) -> Result<usize, ControlError> {
+        self.threads.source_loop.lock().lift_budget()
+    }
+
     /// Pauses a queue: no further call starts for it until [`resume_queue`](Self::resume_queue),
     /// even if it is revoked and assigned again. Other members are not affected.
     ///

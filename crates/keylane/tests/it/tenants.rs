@@ -228,3 +228,19 @@ fn tenants_need_keys_and_limits_in_range() {
     let error = builder(Mode::KeySharded).tenants(tenants).check().unwrap_err();
     assert!(error.to_string().contains("limits.weight"), "{error}");
 }
+
+#[test]
+fn a_limit_of_attempts_alone_is_warned_of() {
+    let warnings = |policy: FailurePolicy, limits: Limits| {
+        let rig = Rig::new();
+        let policy = policy.then(keylane::Exhausted::Skip);
+        let builder = rig.builder().failure(policy).tenants(by_prefix().limits(limits));
+        let all = warnings_of(|| drop(builder.start(rig.done()).unwrap()));
+        all.iter().filter(|it| it.contains("give_up_after")).count()
+    };
+    let attempts = FailurePolicy::default().attempts_max(3);
+    let usual = Limits::default();
+    assert_eq!(warnings(attempts, usual), 1);
+    assert_eq!(warnings(attempts.give_up_after(60 * SECOND), usual), 0);
+    assert_eq!(warnings(attempts, usual.circuit_breaker(None)), 0);
+}

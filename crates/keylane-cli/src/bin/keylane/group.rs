@@ -3,6 +3,7 @@
 mod address;
 mod blocked;
 mod broker;
+mod budget;
 mod cell;
 mod change;
 mod client;
@@ -38,6 +39,8 @@ pub(crate) enum Command {
     Resume(pause::Flags),
     /// Ends the holds that a handler or a Retry-After header has started
     Release(holds::Flags),
+    /// Dead-letters the invalid messages that wait because the dead-letter budget is used up
+    LiftBudget(budget::Flags),
     /// Continues a partition at another offset
     Seek(seek::Flags),
     /// Moves the committed offsets of a stopped group
@@ -57,6 +60,7 @@ pub(crate) fn run(command: &Command, json: bool) -> Result {
         Command::Pause(flags) => pause::pause(flags, json),
         Command::Resume(flags) => pause::resume(flags, json),
         Command::Release(flags) => holds::release(flags, json),
+        Command::LiftBudget(flags) => budget::lift(flags, json),
         Command::Seek(flags) => seek::run(flags, json),
         Command::Reset(flags) => reset::run(flags, json),
         Command::Limit(flags) => limit::run(flags, json),

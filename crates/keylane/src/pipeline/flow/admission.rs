@@ -17,8 +17,8 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use keylane_source::SourceWaker;
@@ -64,6 +64,8 @@ pub(crate) struct Flow {
     /// successful messages are tracked, to tell a single bad message from a format change.
     pub(crate) judges_malformed: bool,
     decodable: Option<IsDecodable>,
+    /// When the first message was malformed. Until then, the times of successes are not recorded.
+    first_malformed: OnceLock<Instant>,
     /// Whether the failure policy skips or dead-letters a message that has exhausted its retries,
     /// instead of stopping the consumer.
     gives_up: bool,
@@ -196,6 +198,7 @@ impl Flow {
             keys: KeyTable::new(config, now),
             tenants: config.tenants.as_ref().map(table),
             judges_malformed: budget.is_some_and(|budget| budget.malformed),
+            first_malformed: OnceLock::new(),
             decodable: config.decodable.clone(),
             gives_up: config.failure.exhausted != Exhausted::Stop,
             is_adaptive: options.adaptive.is_some(),

@@ -87,6 +87,8 @@ pub(super) struct Breaker {
     /// later successful call would show that the message itself is at fault.
     failed_at: Option<Instant>,
     closed_at: Option<Instant>,
+    /// The total length of the open periods that have ended.
+    past_open_time: Duration,
     /// The period of the last outage that ended without opening the breaker.
     short_outage: Option<Range<Instant>>,
     /// The start of an outage that may still be going on: the open breaker was
@@ -106,6 +108,7 @@ impl Breaker {
             evidence: Evidence::default(),
             failed_at: None,
             closed_at: None,
+            past_open_time: Duration::ZERO,
             short_outage: None,
             unresolved_outage: None,
             last_error: Arc::default(),
@@ -138,6 +141,11 @@ impl Breaker {
     pub(super) fn open_since(&self) -> Option<Instant> {
         let State::Open { since, .. } = self.state else { return None };
         Some(since)
+    }
+
+    /// Returns how long the breaker has been open in total.
+    pub(super) fn open_time(&self, now: Instant) -> Duration {
+        self.past_open_time + now.saturating_duration_since(self.open_since().unwrap_or(now))
     }
 
     /// Returns a description of the breaker's state and the time when it opened, or `None` if it is
@@ -191,6 +199,7 @@ impl Breaker {
     pub(super) fn expire(&mut self, now: Instant) {
         let State::Open { since, .. } = self.state else { return };
         if self.expires_at().is_some_and(|at| at <= now) {
+            self.past_open_time = self.open_time(now);
             self.state = State::Expired { since };
             self.events.push(Event::BreakerExpired { open_for: now - since });
         }
@@ -201,6 +210,7 @@ impl Breaker {
     pub(super) fn reset(&mut self, now: Instant) {
         self.unresolved_outage = self.open_since().or(self.unresolved_outage);
         if let State::Open { since, .. } | State::Expired { since } = self.state {
+            self.past_open_time = self.open_time(now);
             self.state = State::Closed(None);
             self.events.push(Event::BreakerClosed { open_for: now - since });
         }
@@ -216,6 +226,7 @@ impl Breaker {
             if started <= since {
                 return;
             }
+            self.past_open_time = self.open_time(now);
             self.closed_at = Some(now);
             self.events.push(Event::BreakerClosed { open_for: now - since });
         }
@@ -276,6 +287,15 @@ impl Breaker {
         }
     }
 
+    /// Records the failure of a suspect. It says nothing new about the service, so it opens the
+    /// breaker only if that was [reset](Self::reset) during an outage. If only suspects return
+    /// after a rebalance, they would otherwise age during the rest of the outage.
+    pub(super) fn record_suspect(&mut self, now: Instant) {
+        if matches!(self.state, State::Closed(_)) && self.unresolved_outage.is_some() {
+            self.open(now);
+        }
+    }
+
     /// Returns whether the breaker was open during the call that began at `started`. The failure of
     /// such a call does not count as an attempt.
     pub(super) fn excuses(&self, started: Instant) -> bool {
@@ -310,13 +330,6 @@ impl Breaker {
     ) -> Exhaustion {
         let (streak, failed_at) = match (&self.state, first_failure) {
             (State::Open { .. }, _) => return Exhaustion::Excused,
-            // A rebalance has reset the breaker during an outage. This redelivered message is a
-            // suspected poison message, so its failures do not count towards opening the breaker.
-            // Reopen the breaker here instead.
-            (State::Closed(_), None) if self.unresolved_outage.is_some() => {
-                self.open(now);
-                return Exhaustion::Excused;
-            }
             (_, Some(at)) if self.short_outage.as_ref().is_some_and(|it| it.contains(&at)) => {
                 return Exhaustion::Excused;
             }

@@ -5,7 +5,7 @@
 //! | --- | --- |
 //! | out of retries | a token |
 //! | rejected | a token from a second bucket, and room in the burst |
-//! | malformed | a [later success](crate::pipeline::shared::readable), or room in the burst |
+//! | malformed | room in the burst, unless it is [proven invalid](crate::pipeline::shared::readable) |
 //!
 //! The *burst* is the number of such dead letters that is allowed between two successes. Time
 //! refills the buckets, but only a success renews the burst. So an endpoint that rejects
@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use keylane_source::Message;
 
 use crate::config::DeadLetterBudget;
-use crate::pipeline::shared::readable::Readable;
+use crate::pipeline::shared::readable::{Readable, Stamp};
 
 /// The number of recent rejections over which the rejection rate is measured. `REPORTED_FOR` is how
 /// long a high rate is still reported after the last rejection.
@@ -125,23 +125,19 @@ impl LetterBudget {
         (is_high && now < at + REPORTED_FOR).then_some((rejected, rejected + successes))
     }
 
-    /// Returns whether a malformed message may be dead-lettered. If needed, counts the message
-    /// against the burst, which is the number of dead letters allowed between two successes. Each
-    /// queue also has its own burst limit, because successes in other queues keep renewing the
-    /// consumer's burst.
+    /// Returns whether the burst has room for a malformed message, and if so, counts it. Each queue
+    /// also has its own burst, because successes in other queues keep renewing the consumer's.
     pub(super) fn admit_malformed(
         &mut self,
         message: &Message,
         queue: &Readable,
         successes: u64,
+        now: Stamp,
     ) -> bool {
-        if queue.is_followed(message) {
-            return true;
-        }
-        let is_admitted = self.has_burst_for(queue, successes);
+        let is_admitted = self.has_room_for_malformed(message, queue, successes);
         if is_admitted {
             self.burst_used += 1;
-            queue.count_unfollowed(message);
+            queue.use_burst(message, now);
         }
         is_admitted
     }
@@ -153,11 +149,7 @@ impl LetterBudget {
         queue: &Readable,
         successes: u64,
     ) -> bool {
-        queue.is_followed(message) || self.has_burst_for(queue, successes)
-    }
-
-    fn has_burst_for(&mut self, queue: &Readable, successes: u64) -> bool {
-        self.has_burst(successes) && queue.unfollowed() < self.options.burst
+        self.has_burst(successes) && queue.burst_used(message) < self.options.burst
     }
 
     fn has_burst(&mut self, successes: u64) -> bool {
@@ -215,11 +207,24 @@ mod tests {
     fn rejected_and_malformed_messages_share_one_burst_until_a_success() {
         let (start, queue) = (Clock.now(), Readable::default());
         let mut budget = LetterBudget::new(DeadLetterBudget::default(), start);
-        assert!((0..5).all(|offset| budget.admit_malformed(&message(offset), &queue, 0)));
+        assert!((0..5).all(|offset| budget.admit_malformed(
+            &message(offset),
+            &queue,
+            0,
+            Stamp::default()
+        )));
         assert_eq!(admitted(|_| budget.admit_rejected(0, start)), 15);
         let next_day = start + Duration::from_secs(24 * 3_600);
         assert_eq!(admitted(|_| budget.admit_rejected(0, next_day)), 0);
-        assert_eq!(admitted(|offset| budget.admit_malformed(&message(offset), &queue, 0)), 0);
+        assert_eq!(
+            admitted(|offset| budget.admit_malformed(
+                &message(offset),
+                &queue,
+                0,
+                Stamp::default()
+            )),
+            0
+        );
         assert_eq!(admitted(|_| budget.admit_rejected(1, next_day)), 20);
     }
 
@@ -238,17 +243,21 @@ mod tests {
     }
 
     #[test]
-    fn only_later_messages_speak_against_a_malformed_one() {
-        let queue = Readable::default();
-        let mut budget = LetterBudget::new(DeadLetterBudget::default(), Clock.now());
-        let mut malformed =
-            || admitted(|offset| budget.admit_malformed(&message(offset), &queue, offset));
-        queue.record_success(&message(99));
-        queue.set_elsewhere(100);
-        assert_eq!(malformed(), 20, "older messages succeed all the time");
-        queue.set_elsewhere(150);
-        assert_eq!(malformed(), 50 + 20);
-        queue.record_success(&message(200));
-        assert_eq!(malformed(), 100);
+    fn successes_elsewhere_do_not_renew_the_burst_of_a_queue() {
+        let (start, queue) = (Clock.now(), Readable::default());
+        let at = |seconds| Stamp::new(start, start + Duration::from_secs(seconds));
+        let mut budget = LetterBudget::new(DeadLetterBudget::default(), start);
+        let mut successes = 0;
+        let mut malformed = |now| {
+            admitted(|offset| {
+                successes += 1;
+                budget.admit_malformed(&message(offset), &queue, successes, now)
+            })
+        };
+        queue.record_success(&message(200), Some(at(1)));
+        assert_eq!(malformed(at(2)), 20, "the later message succeeded before the fault");
+        queue.record_success(&message(201), Some(at(3)));
+        assert_eq!(malformed(at(4)), 20, "one success renews one burst");
+        assert_eq!(malformed(at(5)), 0);
     }
 }

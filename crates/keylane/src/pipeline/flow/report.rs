@@ -74,6 +74,8 @@ pub(crate) struct CallReport<'a> {
     pub(super) has_timed_out: bool,
     /// How much longer than this call a healthy call may take.
     pub(super) success_wait: Duration,
+    /// How long the consumer's breaker has been open in total.
+    pub(super) outage_time: Duration,
     /// The latency of the shard's successful calls since its last report.
     pub(super) unreported: Latency,
     pub(crate) succeeded: SmallVec<[KeyHash; 1]>,
@@ -116,6 +118,7 @@ impl CallReport<'_> {
             took,
             has_timed_out,
             success_wait: Duration::ZERO,
+            outage_time: Duration::ZERO,
             unreported: std::mem::take(unreported),
             succeeded: SmallVec::new(),
             failed: SmallVec::new(),
@@ -174,6 +177,9 @@ impl CallReport<'_> {
                 ConcurrentCalls { running, success_wait: self.success_wait },
                 now,
             );
+            if self.failed.iter().any(|(_, blame)| blame.is_suspect) {
+                breaker.record_suspect(now);
+            }
         }
         breaker.excuses(started)
     }

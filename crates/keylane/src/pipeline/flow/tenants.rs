@@ -357,6 +357,7 @@ impl TenantTable {
                 let peers = Peers {
                     evidence: workers.stragglers.evidence(),
                     are_working: &mut are_working,
+                    outage_time: report.outage_time,
                 };
                 account.record(report, ConsumerContext { peers, is_outage, give_up_after }, now)
             });

@@ -5,7 +5,7 @@
 //! budget), progress to commit, or a running timer. Backlogs are admitted in rotating order, so
 //! that the queues share the budget fairly.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -17,6 +17,7 @@ use super::listed::Listed;
 use super::queue::{Queue, State};
 use crate::pipeline::route::router::Recipient;
 use crate::pipeline::shard::Sweep;
+use crate::pipeline::shared::readable;
 
 mod isolator;
 
@@ -415,28 +416,9 @@ impl Queues {
         }
     }
 
-    /// Gives each queue the timestamp of the newest *readable* message in the other queues of its
-    /// topic. A message is readable if the listener has processed it successfully. A newer readable
-    /// message shows that a malformed message is an isolated case, and not the start of a format
-    /// change.
+    /// Passes each queue's successes on to the other queues of its topic. They show whether a
+    /// malformed message is an isolated case, or the start of a format change.
     pub(super) fn share_readable(&self) {
-        let epochs = self.all.iter().filter_map(|queue| Some(&queue.reading()?.epoch));
-        // Keep the two newest timestamps per topic, so that every queue finds a timestamp from
-        // another queue.
-        let mut newest = BTreeMap::<&str, [Option<(i64, usize)>; 2]>::new();
-        for epoch in epochs.clone() {
-            let Some(timestamp) = epoch.readable.timestamp() else { continue };
-            let [first, second] = newest.entry(epoch.queue.topic()).or_default();
-            *second = (*second).max(Some((timestamp, epoch.slot)));
-            if second > first {
-                std::mem::swap(first, second);
-            }
-        }
-        for epoch in epochs {
-            let mut others = newest.get(epoch.queue.topic()).into_iter().flatten().flatten();
-            if let Some((timestamp, _)) = others.find(|(_, slot)| *slot != epoch.slot) {
-                epoch.readable.set_elsewhere(*timestamp);
-            }
-        }
+        readable::share(self.all.iter().filter_map(|queue| Some(&*queue.reading()?.epoch)));
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use std::task::Waker;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use keylane_source::Message;
 
@@ -78,6 +78,11 @@ impl ShardFlow {
 impl Shard {
     pub(crate) fn has_flow_control(&self) -> bool {
         self.flow.is_some()
+    }
+
+    /// Returns how long the consumer's breaker has been open in total.
+    pub(super) fn outage_time(&self, now: Instant) -> Duration {
+        self.flow.as_ref().map_or(Duration::ZERO, |flow| flow.shared.outage_time(now))
     }
 
     /// Waits until the shard has applied the rules under which a tenant was just admitted. A rule

@@ -153,7 +153,8 @@ impl Shard {
     ) {
         let Failure { error, requested_delay, panicked } = failure;
         held.tag.count_attempt();
-        let failing_for = now.saturating_duration_since(held.tag.failing_since(now));
+        let failing_since = held.tag.failing_since(self.outage_time(now), now);
+        let failing_for = now.saturating_duration_since(failing_since);
         held.tag.note_error(Arc::clone(&error));
         self.stats.failed += 1;
         self.stats.panicked(panicked);

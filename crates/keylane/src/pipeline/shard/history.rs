@@ -2,32 +2,45 @@
 //! [history](crate::pipeline::shared::history). The next epoch restores that time, so that
 //! `give_up_after` does not restart.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use keylane_source::Message;
 
 use super::admit::ShardFlow;
 use super::{Call, Shard, Verdict, Verdicts};
-use crate::pipeline::shared::chunk::Tag;
+use crate::pipeline::shared::chunk::{FailureRecord, Tag};
 use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::history::PastFailure;
 
 impl Shard {
     /// Saves the failures of an epoch, before [`end_epoch`](Self::end_epoch) drops its messages.
     pub(crate) fn save_failures(&self, epoch: &Epoch, now: Instant) {
-        let Some(history) = &epoch.history else { return };
+        let history = &epoch.history;
+        let firsts = self.lanes.iter().filter_map(|lane| lane.first());
+        for held in firsts.filter(|held| held.epoch.number == epoch.number) {
+            // The lane's last failed batch may be split already, so that only its poison is left.
+            if self.settings.one_lane && (held.batching.is_part() || held.tag.failed_at().is_some())
+            {
+                history.save_split(&held.message);
+            }
+        }
+        if self.settings.failure.give_up_after.is_none() {
+            return;
+        }
+        let outage_time = self.outage_time(now);
         let openings = self.flow.as_ref().map_or(0, |flow| flow.view.openings);
         let waiting =
             self.lanes.iter().filter_map(|lane| lane.first()).chain(self.intake.returned());
         let waiting = waiting.map(|held| (&held.message, &held.tag, &*held.epoch));
         let running = self.in_flight.messages().map(|it| (it.message, it.tag, it.epoch));
         for (message, tag, of) in waiting.chain(running) {
-            let Some(failed_at) = tag.failed_at().filter(|_| of.number == epoch.number) else {
-                continue;
-            };
-            let is_suspect = tag.failure_record().is_suspect;
-            if is_suspect || !self.flow.as_ref().is_some_and(|it| it.shared.is_refund_due(tag)) {
-                let age = tag.postponed_at().unwrap_or(now).saturating_duration_since(failed_at);
+            let age = tag.failing_for(outage_time, now);
+            let Some(age) = age.filter(|_| of.number == epoch.number) else { continue };
+            let FailureRecord { is_suspect, malformed_since, .. } = tag.failure_record();
+            // The wait of a malformed message does not count if it later fails for another reason.
+            let is_refund_due = malformed_since.is_some()
+                || self.flow.as_ref().is_some_and(|flow| flow.shared.is_refund_due(tag));
+            if is_suspect || !is_refund_due {
                 history.save(message, PastFailure { age, ended_at: now, openings, is_suspect });
             }
         }
@@ -58,7 +71,10 @@ pub(super) fn restore(
     flow: Option<&ShardFlow>,
     now: Instant,
 ) {
-    let Some(history) = epoch.history.as_ref().filter(|_| epoch.is_open()) else { return };
+    if !epoch.is_open() {
+        return;
+    }
+    let history = &epoch.history;
     // For a message that waited behind its tenant's open breaker, count from its earliest fetch.
     if tag.failure_record().fetched_at.is_some()
         && let Some(earlier) = history.fetched_by(message.offset())
@@ -76,5 +92,6 @@ pub(super) fn restore(
     } else if flow.is_some_and(has_opened) {
         return;
     }
-    tag.set_failed_at(now.checked_sub(past.age).unwrap_or(now));
+    let outage_time = flow.map_or(Duration::ZERO, |flow| flow.shared.outage_time(now));
+    tag.set_failed_at(now.checked_sub(past.age).unwrap_or(now), outage_time);
 }

@@ -15,7 +15,7 @@ use super::waiting::Waiting;
 use super::{Shard, ShardStats};
 use crate::control::TenantStatus;
 use crate::health::cause_of;
-use crate::pipeline::shared::chunk::Tag;
+use crate::pipeline::shared::chunk::{LastResult, Tag};
 use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::tenant::{Tenant, TenantId};
 use crate::report::{Abandoned, HoldingState, ShownKey};
@@ -311,12 +311,7 @@ impl Shard {
     /// Returns the number of keys that the dead-letter budget blocks, and a description of one such
     /// key.
     pub(crate) fn over_budget(&self) -> Option<(usize, String)> {
-        let lanes = self.lanes.iter().filter(|lane| {
-            matches!(
-                lane.reason(),
-                Some(Reason::OverBudget | Reason::Watching(Watch::Malformed { .. }))
-            )
-        });
+        let lanes = self.lanes.iter().filter(|lane| lane.is_over_budget());
         let head = lanes.clone().next()?.head.as_deref()?;
         let (place, error) = (self.place(&head.message, &head.tag), head.tag.last_error()?);
         Some((lanes.count(), format!("{place}: {error}")))
@@ -337,7 +332,9 @@ impl Shard {
         });
         let describe = |head: &Held, sink_error: Option<&String>| {
             let (place, attempts) = (self.place(&head.message, &head.tag), head.attempts());
+            let is_suspended = head.tag.failure_record().last_result == LastResult::Suspended;
             let mut text = match attempts {
+                0 if is_suspended => format!("{place}, failed in a batch, which will be split"),
                 0 => format!("{place}, refused by the service"),
                 attempts => format!("{place}, failed {attempts} times"),
             };

@@ -10,15 +10,16 @@ use keylane_source::DeadLetterReason;
 use super::Shard;
 use super::dispose::Failure;
 use super::held::Held;
-use super::lane::{Reason, Wait, Watch};
+use super::lane::{Reason, Watch};
 use super::verdict::{Cause, Refusal};
 use crate::observer::Event;
+use crate::pipeline::shared::chunk::LastResult;
 use crate::pipeline::shared::effects::Effects;
 
 /// The bounds on the interval at which a malformed message checks whether the dead-letter budget
 /// has room. Within these bounds, the interval equals the time that the message has already waited.
-/// At the upper bound, each check also calls the listener. If malformed messages block every key,
-/// only a call can show that the cause is gone.
+/// At the upper bound, a queue's waiting messages also take turns to call the listener. If they
+/// block every key, only a call can show that the cause is gone.
 const MALFORMED_CHECK_MIN: Duration = Duration::from_millis(20);
 const MALFORMED_CHECK_MAX: Duration = Duration::from_secs(10);
 
@@ -38,7 +39,8 @@ impl Shard {
         let Refusal { error, cause, is_excused } = refusal;
         self.stats.failed += 1;
         // The time of an outage does not count towards `give_up_after`.
-        let failing_since = if is_excused { now } else { held.tag.failing_since(now) };
+        let failing_since =
+            if is_excused { now } else { held.tag.failing_since(self.outage_time(now), now) };
         let failing_for = now.saturating_duration_since(failing_since);
         held.tag.note_error(Arc::clone(&error));
         let is_unavailable = matches!(cause, Cause::Unavailable { .. });
@@ -54,6 +56,7 @@ impl Shard {
         let error = error.to_string();
         let wait = match cause {
             Cause::OverBudget => {
+                held.tag.failure_record_mut().last_result = LastResult::Rejected;
                 out.events.push(Event::OverBudget { queue, offset, key, again_in: backoff, error });
                 (!is_excused).then(|| Reason::OverBudget.until(now + backoff))
             }
@@ -90,38 +93,71 @@ impl Shard {
         now: Instant,
         out: &mut Effects,
     ) {
-        if self.admit_malformed(&held) {
+        if self.admit_malformed(&held, now) {
             if let Some(flow) = &self.flow {
                 let key = flow.key(&held.message, &held.tag, &held.epoch);
                 flow.shared.keys.record_dead_letter(key);
             }
             return self.dead_letter(held, DeadLetterReason::Listener(reason), now, out);
         }
-        let since = held.tag.failing_since(now);
+        let since = held.tag.failing_since(self.outage_time(now), now);
         let (queue, offset, key) = self.name(&held);
         let error = reason.to_string();
-        let again_in = malformed_delay(since, now);
+        let again_in = self.malformed_delay(since, now);
         out.events.push(Event::OverBudget { queue, offset, key, again_in, error });
         held.tag.note_error(reason);
-        held.tag.failure_record_mut().waits_as_malformed = true;
-        self.retry(held, Some(malformed_wait(since, now)), now, out);
+        held.tag.failure_record_mut().malformed_since.get_or_insert(now);
+        let watch = Watch::Malformed { since, failed_at: now };
+        self.retry(held, Some(Reason::Watching(watch).until(now + again_in)), now, out);
     }
 
-    fn admit_malformed(&self, held: &Held) -> bool {
+    fn admit_malformed(&self, held: &Held, now: Instant) -> bool {
         // Without a sink, the message is not dead-lettered but counts as a failed attempt, which
         // needs no budget.
         let Some(flow) = self.flow.as_ref().filter(|_| self.settings.has_sink) else { return true };
-        flow.shared.admit_malformed(&held.message, &held.epoch)
+        let waits_since = held.tag.failure_record().malformed_since;
+        flow.shared.admit_malformed(&held.message, &held.epoch, waits_since, now)
     }
 
-    /// Returns whether a message that was first found malformed at `since` is due for another call.
-    /// The message is always called again before it is dead-lettered. The reason is that the
-    /// dead-letter budget gets room when another message succeeds, and this message may then
-    /// succeed too.
-    fn is_malformed_due(&self, held: &Held, since: Instant, now: Instant) -> bool {
+    /// Returns whether a message that was first found malformed at `since`, and last at `failed_at`,
+    /// is due for another call. The message is always called again before it is dead-lettered. The
+    /// reason is that the dead-letter budget gets room when another message succeeds, and this
+    /// message may then succeed too.
+    fn is_malformed_due(
+        &self,
+        held: &Held,
+        since: Instant,
+        failed_at: Instant,
+        now: Instant,
+    ) -> bool {
         let Some(flow) = &self.flow else { return true };
-        now >= since + MALFORMED_CHECK_MAX
-            || flow.shared.has_room_for_malformed(&held.message, &held.epoch)
+        let waits_since = held.tag.failure_record().malformed_since;
+        if flow.shared.has_room_for_malformed(&held.message, &held.epoch, waits_since) {
+            return true;
+        }
+        if now < since + MALFORMED_CHECK_MAX {
+            return false;
+        }
+        let queue = &held.epoch.readable;
+        let failed_at = flow.shared.stamp(failed_at);
+        failed_at.is_some_and(|at| queue.has_succeeded_since(at)) || queue.take_turn(now)
+    }
+
+    /// Returns the time until a malformed message's next check. At the upper bound it is random, so
+    /// that a queue's turns go to different messages.
+    fn malformed_delay(&mut self, since: Instant, now: Instant) -> Duration {
+        match now.saturating_duration_since(since) {
+            waited if waited < MALFORMED_CHECK_MAX => waited.max(MALFORMED_CHECK_MIN),
+            _ => MALFORMED_CHECK_MAX.mul_f64(1.0 - self.random.fraction() / 2.0),
+        }
+    }
+
+    /// Ends the waits for the dead-letter budget, after an operator has lifted it. Returns the
+    /// number of keys that were waiting.
+    pub(crate) fn retry_over_budget(&mut self) -> usize {
+        let keys = self.lanes.iter().filter(|lane| lane.is_over_budget()).count();
+        self.lanes.wake_over_budget();
+        keys
     }
 
     /// Checks, without a call, whether a message's wait is over.
@@ -130,8 +166,11 @@ impl Shard {
             return self.lanes.requeue(held, None); // The ended epoch or the rule applies next.
         }
         let wait = match watch {
-            Watch::Malformed { since } if self.is_malformed_due(&held, since, now) => None,
-            Watch::Malformed { since } => Some(malformed_wait(since, now)),
+            Watch::Malformed { since, failed_at } => {
+                let is_due = self.is_malformed_due(&held, since, failed_at, now);
+                (!is_due)
+                    .then(|| Reason::Watching(watch).until(now + self.malformed_delay(since, now)))
+            }
             Watch::RetryAfter { until } if now >= until || self.has_worked_since_failure(&held) => {
                 None
             }
@@ -146,12 +185,4 @@ impl Shard {
         let both = self.flow.as_ref().zip(held.tag.failure_record().last_failure);
         both.is_some_and(|(flow, failure)| flow.shared.has_worked_since(failure))
     }
-}
-
-fn malformed_delay(since: Instant, now: Instant) -> Duration {
-    now.saturating_duration_since(since).clamp(MALFORMED_CHECK_MIN, MALFORMED_CHECK_MAX)
-}
-
-fn malformed_wait(since: Instant, now: Instant) -> Wait {
-    Reason::Watching(Watch::Malformed { since }).until(now + malformed_delay(since, now))
 }

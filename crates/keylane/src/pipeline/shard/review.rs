@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use keylane_source::DeadLetterReason;
+use keylane_source::{DeadLetterReason, Message};
 use smallvec::SmallVec;
 
 use super::admit::ShardFlow;
@@ -18,6 +18,8 @@ use crate::pipeline::flow::admission::Flow;
 use crate::pipeline::flow::breaker::Exhaustion;
 use crate::pipeline::flow::report::CallReport;
 use crate::pipeline::shared::chunk::{Route, Tag};
+use crate::pipeline::shared::epoch::Epoch;
+use crate::pipeline::shared::readable::Stamp;
 
 /// When a call started and ended, how long each message took, and whether it has timed out.
 #[derive(Clone, Copy)]
@@ -50,13 +52,16 @@ impl Shard {
         // because they are not in a lane yet.
         self.sync_flow(now);
         let Some(flow) = &mut self.flow else { return };
-        for verdict in &mut verdicts.all {
-            flow.judge_rejection(verdict, self.settings.has_sink, now);
-        }
-        if flow.shared.judges_malformed {
-            record_readable(call, verdicts);
+        for (index, verdict) in verdicts.all.iter_mut().enumerate() {
+            if matches!(verdict, Verdict::Rejected(_)) {
+                let place = (&call.messages[index], &*call.run(index).epoch);
+                flow.judge_rejection(verdict, place, self.settings.has_sink, now);
+            }
         }
         let started = verdicts.begun_at.or(call.cut_from).unwrap_or(since);
+        if flow.shared.judges_malformed {
+            record_readable(call, verdicts, flow.shared.stamp(started));
+        }
         let other = verdicts.all.iter().position(|verdict| !verdict.is_success());
         let (per_message, all) = (self.settings.per_message, 0..call.len());
         let Some(other) = other.filter(|_| per_message) else {
@@ -98,11 +103,11 @@ impl Shard {
     ) {
         self.sync_flow(now);
         let Some(flow) = &mut self.flow else { return };
-        flow.judge_rejection(verdict, self.settings.has_sink, now);
-        if verdict.is_success() {
-            held.epoch.readable.record_success(&held.message);
-        }
+        flow.judge_rejection(verdict, (&held.message, &held.epoch), self.settings.has_sink, now);
         let started = flow.tickets.remove(&ticket).unwrap_or(now);
+        if verdict.is_success() {
+            held.epoch.readable.record_success(&held.message, flow.shared.stamp(started));
+        }
         let key = flow.key(&held.message, &held.tag, &held.epoch);
         let is_late = flow.shared.call_timeout.is_some_and(|timeout| now >= started + timeout);
         let took = now.saturating_duration_since(started);
@@ -124,7 +129,8 @@ impl Shard {
         let flow = self.flow.as_ref().filter(|_| held.tag.route() != Route::Unroutable);
         let Some(flow) = flow else { return Exhaustion::Confirmed };
         let key = flow.key(&held.message, &held.tag, &held.epoch);
-        let exhaustion = flow.shared.judge(key, &held.tag, &flow.view, now);
+        let is_lifted = held.epoch.is_budget_lifted(held.message.offset());
+        let exhaustion = flow.shared.judge(key, &held.tag, &flow.view, is_lifted, now);
         let blame = held.tag.failure_record_mut();
         let is_retried = matches!(exhaustion, Exhaustion::Excused | Exhaustion::OverBudget);
         (blame.is_exhausted, blame.keeps_delay) = (!is_retried, false);
@@ -141,11 +147,18 @@ impl Shard {
 impl ShardFlow {
     /// Turns a rejection into a dead letter, or into a failure of the service if the budget is used
     /// up.
-    fn judge_rejection(&self, verdict: &mut Verdict, has_sink: bool, now: Instant) {
+    fn judge_rejection(
+        &self,
+        verdict: &mut Verdict,
+        (message, epoch): (&Message, &Epoch),
+        has_sink: bool,
+        now: Instant,
+    ) {
         let Verdict::Rejected(reason) = verdict else { return };
         // Without a sink, the message is not dead-lettered but counts as a failed attempt, which
         // needs no budget.
-        *verdict = if !has_sink || self.shared.admit_rejected(now) {
+        let is_exempt = !has_sink || epoch.is_budget_lifted(message.offset());
+        *verdict = if is_exempt || self.shared.admit_rejected(now) {
             Verdict::DeadLetter(DeadLetterReason::Listener(Arc::clone(reason)))
         } else {
             let error = format!("{reason} (the dead-letter budget is used up)");
@@ -258,13 +271,13 @@ impl ShardFlow {
 
 /// Records in each of the call's epochs the last message that succeeded, as evidence that the
 /// queue's messages can be decoded.
-fn record_readable(call: &Call, verdicts: &Verdicts) {
+fn record_readable(call: &Call, verdicts: &Verdicts, started: Option<Stamp>) {
     let mut start = 0;
     for run in &call.runs {
         let has_succeeded =
             |index: &usize| verdicts.all.get(*index).is_none_or(Verdict::is_success);
         if let Some(index) = (start..start + run.len).rfind(has_succeeded) {
-            run.epoch.readable.record_success(&call.messages[index]);
+            run.epoch.readable.record_success(&call.messages[index], started);
         }
         start += run.len;
     }
@@ -333,7 +346,7 @@ fn add<'a>(
 /// Restarts `give_up_after` for a message that was waiting because it was malformed, and now fails
 /// for another reason.
 fn end_malformed_wait(tag: &mut Tag) {
-    if std::mem::take(&mut tag.failure_record_mut().waits_as_malformed) {
+    if tag.failure_record_mut().malformed_since.take().is_some() {
         tag.refund();
     }
 }

@@ -2,7 +2,7 @@
 //! bit set and releases its budget. Any other message is requeued, deferred or dead-lettered.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use keylane_source::{Message, SourceError};
 
@@ -18,7 +18,7 @@ use super::{Shard, history};
 use crate::observer::Event;
 use crate::outcome::TicketId;
 use crate::pipeline::flow::tenants::Ended;
-use crate::pipeline::shared::chunk::Tag;
+use crate::pipeline::shared::chunk::{LastResult, Tag};
 use crate::pipeline::shared::effects::{Effects, LetterId};
 use crate::pipeline::shared::epoch::{Epoch, Phase};
 use crate::pipeline::shared::page::{Finished, Page};
@@ -275,7 +275,11 @@ impl Shard {
                     held.tag.failure_record_mut().first_failure = None;
                 }
                 held.tag.note_error(error);
+                held.tag.failure_record_mut().last_result = LastResult::Suspended;
                 held.batching = call.batching;
+                // If a rebalance has interrupted this wait before, the next one may do so too.
+                let was_split = held.epoch.history.was_split(&call.messages);
+                let delay = if was_split { Duration::ZERO } else { delay };
                 self.retry(held, Some(Reason::Backoff.until(now + delay)), now, out);
             }
             Verdict::Rollback(delay) => {

@@ -12,6 +12,7 @@
 //! | outputs | shards add, the source thread takes | both |
 //! | reported losses | listeners that read their cancellation reason | the thread that settles the call |
 //! | lease, ceiling | source thread | shards, before a call |
+//! | end of the lifted budget | the handle | shards, after a failure |
 //!
 //! The shard's mutex resolves the race between the start of a call and the end of an epoch. A shard
 //! reads `phase` and records the call under its mutex. The source thread writes `phase`, then locks
@@ -21,7 +22,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use keylane_source::{Offset, QueueId};
+use keylane_source::{Offset, Position, QueueId};
 
 use super::history::FailureHistory;
 use super::outputs::Outputs;
@@ -50,6 +51,9 @@ pub(crate) struct Epoch {
     /// being *levelled*, which means being prepared for its next owner. The shards' mutexes order
     /// accesses.
     ceiling: AtomicU64,
+    /// The dead-letter budget does not apply to the messages below this offset. The shards' mutexes
+    /// order accesses.
+    lifted_end: AtomicU64,
     done: FinishedCounters,
     /// The records that listeners have produced, until they are committed.
     pub(crate) outputs: Outputs,
@@ -62,8 +66,8 @@ pub(crate) struct Epoch {
     /// Each tenant's highest finished offset.
     pub(crate) tenants: TenantProgress,
     pub(crate) reported_losses: ReportedLosses,
-    /// The failures from the queue's earlier epochs. `None` without the option `give_up_after`.
-    pub(crate) history: Option<Arc<FailureHistory>>,
+    /// The failures from the queue's earlier epochs.
+    pub(crate) history: Arc<FailureHistory>,
 }
 
 /// A deadline that can only be extended, and that shards read without a lock.
@@ -126,13 +130,14 @@ impl Epoch {
             phase,
             lease,
             ceiling: AtomicU64::new(u64::MAX),
+            lifted_end: AtomicU64::new(0),
             done: FinishedCounters::default(),
             outputs: Outputs::new(None),
             turnstile: Turnstile::default(),
             readable: Readable::default(),
             tenants: TenantProgress::default(),
             reported_losses: ReportedLosses::default(),
-            history: None,
+            history: Arc::default(),
         }
     }
 
@@ -194,6 +199,15 @@ impl Epoch {
     /// the ceiling are not woken again.
     pub(crate) fn lower_ceiling(&self, offset: u64) {
         self.ceiling.fetch_min(offset, Ordering::Relaxed);
+    }
+
+    /// Exempts the messages below `end` from the dead-letter budget, at an operator's request.
+    pub(crate) fn lift_budget(&self, end: Position) {
+        self.lifted_end.store(end.get(), Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_budget_lifted(&self, offset: Offset) -> bool {
+        offset.get() < self.lifted_end.load(Ordering::Relaxed)
     }
 
     /// Sets or extends the lease.

@@ -1,10 +1,12 @@
 //! Remembers how long a queue's unfinished messages had been failing when their epochs ended.
 //!
+//! It also remembers which batches of an orderly listener were being split.
+//!
 //! All epochs of a queue share one history for the lifetime of the consumer, so that frequent
 //! rebalances cannot keep a message from reaching `give_up_after`. No other lock is taken while the
 //! history's lock is held.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use keylane_source::{Message, Offset, Position};
@@ -34,6 +36,8 @@ struct Records {
     failures: BTreeMap<Offset, (Option<i64>, PastFailure)>,
     /// The position that each epoch had reached, and when it ended. Both are in ascending order.
     reached: Vec<(Position, Instant)>,
+    /// The first unfinished message of each orderly batch that was being split.
+    split: BTreeSet<Offset>,
 }
 
 impl FailureHistory {
@@ -45,6 +49,17 @@ impl FailureHistory {
     pub(crate) fn take(&self, message: &Message) -> Option<PastFailure> {
         let (timestamp, failure) = self.0.lock().failures.remove(&message.offset())?;
         (timestamp == message.timestamp_ms()).then_some(failure)
+    }
+
+    pub(crate) fn save_split(&self, first: &Message) {
+        self.0.lock().split.insert(first.offset());
+    }
+
+    /// Returns whether an earlier epoch ended while it was splitting a batch with one of these
+    /// messages.
+    pub(crate) fn was_split(&self, batch: &[Message]) -> bool {
+        let split = &self.0.lock().split;
+        batch.iter().any(|message| split.contains(&message.offset()))
     }
 
     /// Records the end of an epoch that has admitted the messages below `position`.
@@ -64,8 +79,9 @@ impl FailureHistory {
 
     /// Drops the records of the messages below `start`, which are finished.
     pub(crate) fn forget_below(&self, start: Position) {
-        let Records { failures, reached } = &mut *self.0.lock();
+        let Records { failures, reached, split } = &mut *self.0.lock();
         failures.retain(|offset, _| Position::from(*offset) >= start);
+        split.retain(|offset| Position::from(*offset) >= start);
         reached.retain(|(end, _)| *end > start);
     }
 }

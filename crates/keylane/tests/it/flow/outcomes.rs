@@ -14,6 +14,9 @@ use crate::support::{
     Letters, Log, MS, PATIENCE, SECOND, by_prefix, eventually, is_clean, offset, q,
 };
 
+mod backlog;
+mod lift;
+mod rebalances;
 mod temporary_cause;
 
 type Builder = ConsumerBuilder<ScriptedSource>;

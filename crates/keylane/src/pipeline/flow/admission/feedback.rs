@@ -45,6 +45,9 @@ impl Flow {
             report.success_wait = state.latency.of_healthy_call().saturating_sub(report.took);
             self.infer_hold(state, &report);
             let is_outage = state.limiter.breaker().is_some_and(|it| it.excuses(report.started));
+            if let Some(breaker) = state.limiter.breaker() {
+                report.outage_time = breaker.open_time(state.now);
+            }
             let tenant =
                 self.tenants.as_ref().and_then(|it| it.record(&mut report, is_outage, now));
             let is_excused = self.record_for_consumer(state, &mut report, tenant)

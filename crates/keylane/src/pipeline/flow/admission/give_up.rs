@@ -1,6 +1,6 @@
 //! Decides whether an exhausted, rejected or malformed message may be dead-lettered or skipped.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use keylane_source::Message;
 
@@ -10,7 +10,7 @@ use crate::pipeline::flow::breaker::Exhaustion;
 use crate::pipeline::flow::letter_budget::LetterBudget;
 use crate::pipeline::shared::chunk::Tag;
 use crate::pipeline::shared::epoch::Epoch;
-use crate::pipeline::shared::readable::can_decode;
+use crate::pipeline::shared::readable::{Stamp, can_decode};
 
 impl Flow {
     /// Returns whether the breaker of the message's tenant has opened since the message first
@@ -26,6 +26,12 @@ impl Flow {
         self.state.lock().limiter.breaker().is_some_and(|breaker| breaker.worked_since(failure))
     }
 
+    /// Returns how long the consumer's breaker has been open in total.
+    pub(crate) fn outage_time(&self, now: Instant) -> Duration {
+        let state = self.state.lock();
+        state.limiter.breaker().map_or(Duration::ZERO, |breaker| breaker.open_time(now))
+    }
+
     /// Returns whether each queue that has reached `span_max` may admit one further message now.
     /// That message is a [canary](crate::pipeline::flow::canary), which tests whether the service
     /// works.
@@ -34,8 +40,16 @@ impl Flow {
     }
 
     /// Decides what happens to a message that has exhausted its retries. `seen` is the last
-    /// [`View`] that the message's shard has applied.
-    pub(crate) fn judge(&self, key: KeyHash, tag: &Tag, seen: &View, now: Instant) -> Exhaustion {
+    /// [`View`] that the message's shard has applied. `is_lifted` means that the budget does not
+    /// apply to the message.
+    pub(crate) fn judge(
+        &self,
+        key: KeyHash,
+        tag: &Tag,
+        seen: &View,
+        is_lifted: bool,
+        now: Instant,
+    ) -> Exhaustion {
         self.update(now, |state| {
             let exhaustion = self.check_breakers(state, tag, seen);
             if exhaustion != Exhaustion::Confirmed {
@@ -45,7 +59,7 @@ impl Flow {
             let admit = |budget: &mut LetterBudget, now| {
                 budget.admit_exhausted(is_abandoned, self.keys.successes(), now)
             };
-            if self.gives_up && !state.check_budget(admit) {
+            if self.gives_up && !is_lifted && !state.check_budget(admit) {
                 return Exhaustion::OverBudget;
             }
             self.keys.record_dead_letter(key);
@@ -86,25 +100,53 @@ impl Flow {
         })
     }
 
+    /// Converts a time for a queue's record of successes. Returns `None` if no message has been
+    /// malformed yet, so that nothing needs the time.
+    #[inline]
+    pub(crate) fn stamp(&self, at: Instant) -> Option<Stamp> {
+        Some(Stamp::new(*self.first_malformed.get()?, at))
+    }
+
     /// Returns whether a message that the listener has just found malformed may be dead-lettered.
-    pub(crate) fn admit_malformed(&self, message: &Message, epoch: &Epoch) -> bool {
-        if !self.judges_malformed || self.has_outdated_format(message, epoch) {
+    /// `waits_since` is when the budget first refused it.
+    pub(crate) fn admit_malformed(
+        &self,
+        message: &Message,
+        epoch: &Epoch,
+        waits_since: Option<Instant>,
+        now: Instant,
+    ) -> bool {
+        if !self.judges_malformed || self.is_exempt(message, epoch) {
             return true;
         }
+        let origin = *self.first_malformed.get_or_init(|| now);
+        let waits_since = waits_since.map(|since| Stamp::new(origin, since));
+        let queue = &epoch.readable;
         let mut state = self.state.lock();
-        let is_admitted = state.letter_budget.as_mut().is_none_or(|budget| {
-            budget.admit_malformed(message, &epoch.readable, self.keys.successes())
+        if queue.is_invalid(message, waits_since) {
+            if let Some(since) = waits_since {
+                queue.extend_run(message, since);
+            }
+            return true;
+        }
+        let is_admitted = state.check_budget(|budget, _| {
+            budget.admit_malformed(message, queue, self.keys.successes(), Stamp::new(origin, now))
         });
-        state.metrics.over_budget += u64::from(!is_admitted);
         if !is_admitted {
-            epoch.readable.await_success();
+            queue.await_success();
         }
         is_admitted
     }
 
     /// Returns whether a waiting message would be dead-lettered if it were found malformed again.
-    pub(crate) fn has_room_for_malformed(&self, message: &Message, epoch: &Epoch) -> bool {
-        if self.has_outdated_format(message, epoch) {
+    pub(crate) fn has_room_for_malformed(
+        &self,
+        message: &Message,
+        epoch: &Epoch,
+        waits_since: Option<Instant>,
+    ) -> bool {
+        let waits_since = waits_since.and_then(|since| self.stamp(since));
+        if self.is_exempt(message, epoch) || epoch.readable.is_invalid(message, waits_since) {
             return true;
         }
         let has_room = self.state.lock().letter_budget.as_mut().is_none_or(|budget| {
@@ -114,6 +156,11 @@ impl Flow {
             epoch.readable.await_success();
         }
         has_room
+    }
+
+    /// Returns whether a malformed message needs neither a proof nor room in the burst.
+    fn is_exempt(&self, message: &Message, epoch: &Epoch) -> bool {
+        epoch.is_budget_lifted(message.offset()) || self.has_outdated_format(message, epoch)
     }
 
     /// Returns whether the user's `decodable` function rejects this message, but has accepted a

@@ -17,6 +17,8 @@ pub(super) struct Peers<'a> {
     pub(super) evidence: &'a Evidence,
     /// Whether the last call result was a success, ignoring tenants that are down.
     pub(super) are_working: &'a mut bool,
+    /// How long the consumer's breaker has been open in total.
+    pub(super) outage_time: Duration,
 }
 
 impl Peers<'_> {
@@ -31,12 +33,19 @@ pub(super) struct Outage {
     first_failure: Instant,
     /// Since when the tenant is known to be down.
     down_since: Option<Instant>,
+    /// The value of [`Peers::outage_time`] at that time.
+    outage_time: Duration,
     last_error: Arc<str>,
 }
 
 impl Outage {
     pub(super) fn new(now: Instant) -> Self {
-        Self { first_failure: now, down_since: None, last_error: Arc::default() }
+        Self {
+            first_failure: now,
+            down_since: None,
+            outage_time: Duration::ZERO,
+            last_error: Arc::default(),
+        }
     }
 
     /// Records a failed call. `is_general` means that the consumer's breaker was open during the
@@ -49,6 +58,9 @@ impl Outage {
         now: Instant,
     ) {
         self.last_error = Arc::clone(error);
+        if !self.is_down() {
+            self.outage_time = peers.outage_time;
+        }
         if !is_general && peers.evidence.has_worked_since(self.first_failure) {
             self.down_since.get_or_insert(now);
         }
@@ -67,6 +79,7 @@ impl Outage {
 
     /// Returns whether a message has waited for the `limit` duration while its tenant was down. If
     /// the tenant's breaker is open, most of that time passes before the message's first call.
+    /// The tenant must have been down for that long outside outages of the whole service.
     ///
     /// The outage may have spread to the whole service while the other tenants were idle. To rule
     /// that out, another tenant must also have had a success after the first half of the wait.
@@ -78,7 +91,8 @@ impl Outage {
         now: Instant,
     ) -> bool {
         let waiting_since = blame.fetched_at.or(blame.first_failure).unwrap_or(now);
-        let since = self.down_since.map(|down_since| down_since.max(waiting_since));
+        let uncounted = peers.outage_time.saturating_sub(self.outage_time);
+        let since = self.down_since.map(|down_since| (down_since + uncounted).max(waiting_since));
         since.is_some_and(|since| {
             now.saturating_duration_since(since) >= limit
                 && peers.have_worked_since(since + limit / 2)
@@ -97,13 +111,18 @@ mod tests {
         let at = |seconds| start + Duration::from_secs(seconds);
         let (mut outage, mut evidence) = (Outage::new(start), Evidence::default());
         evidence.record_success(at(1), Duration::ZERO);
-        let mut peers = Peers { evidence: &evidence, are_working: &mut true };
+        let mut peers =
+            Peers { evidence: &evidence, are_working: &mut true, outage_time: Duration::ZERO };
         outage.record_failure(&Arc::from("refused"), false, &mut peers, at(2));
         let blame = FailureRecord { first_failure: Some(start), ..FailureRecord::default() };
         assert!(outage.is_down() && !outage.has_outlasted(&blame, limit, &peers, at(4_000)));
         evidence.record_success(at(3_000), Duration::ZERO);
-        let peers = Peers { evidence: &evidence, are_working: &mut true };
+        let peers =
+            Peers { evidence: &evidence, are_working: &mut true, outage_time: Duration::ZERO };
         assert!(!outage.has_outlasted(&blame, limit, &peers, at(3_001)));
         assert!(outage.has_outlasted(&blame, limit, &peers, at(4_000)));
+        let peers = Peers { outage_time: Duration::from_secs(1_000), ..peers };
+        assert!(!outage.has_outlasted(&blame, limit, &peers, at(4_000)));
+        assert!(outage.has_outlasted(&blame, limit, &peers, at(4_602)));
     }
 }

@@ -25,28 +25,28 @@ use crate::pipeline::shared::history::FailureHistory;
 /// The state of a queue that survives its epochs and assignments.
 #[derive(Debug, Default)]
 pub(super) struct Carried {
-    /// When the queue's failing messages first failed. Only kept if `give_up_after` is set.
-    history: Option<Arc<FailureHistory>>,
+    history: Arc<FailureHistory>,
+    /// Whether `give_up_after` is set, which needs the age of messages.
+    has_time_limit: bool,
 }
 
 impl Carried {
     pub(super) fn open_epoch(&mut self, epoch: &mut Epoch, from: SeekTo, config: &Config) {
-        if config.failure.give_up_after.is_none() {
-            return;
-        }
-        let history = self.history.get_or_insert_default();
+        self.has_time_limit = config.failure.give_up_after.is_some();
         if let SeekTo::Position(start) = from {
-            history.forget_below(start);
+            self.history.forget_below(start);
         }
-        epoch.history = Some(Arc::clone(history));
+        epoch.history = Arc::clone(&self.history);
     }
 
     /// Saves how long the epoch's messages have been failing. Must be called after the epoch stops
     /// starting calls, and before the shards drop its messages.
     pub(super) fn end_epoch(&self, reading: &Reading, cx: &StepContext<'_>) {
-        let (Some(history), Some(tracker)) = (&self.history, &reading.tracker) else { return };
+        let Some(tracker) = &reading.tracker else { return };
         if tracker.unfinished() > 0 {
-            history.record_end(tracker.position(), cx.now);
+            if self.has_time_limit {
+                self.history.record_end(tracker.position(), cx.now);
+            }
             for cell in cx.shards.iter() {
                 cell.shard.lock().save_failures(&reading.epoch, cx.now);
             }
@@ -56,7 +56,7 @@ impl Carried {
     /// Discards the failure history after a seek or a reset, because offsets may now refer to other
     /// messages, or be replayed on purpose.
     pub(super) fn forget(&mut self) {
-        self.history = None;
+        self.history = Arc::default();
     }
 }
 

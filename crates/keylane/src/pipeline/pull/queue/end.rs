@@ -5,6 +5,7 @@ use keylane_source::{EndOffset, Position, SourceError};
 
 use super::{Queue, State};
 use crate::pipeline::pull::context::StepContext;
+use crate::pipeline::pull::tracker::Tracker;
 
 /// The kind of source event that reported an end offset.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,6 +52,14 @@ impl Queue {
             due: cx.source.due_position(self.id),
             has_fetched: before.map_or(origin == Origin::Fetch, |ends| ends.has_fetched),
         });
+    }
+
+    /// Exempts the messages up to the queue's last known end from the dead-letter budget.
+    pub(in crate::pipeline) fn lift_budget(&self) {
+        let Some(reading) = self.reading() else { return };
+        let admitted = reading.tracker.as_ref().map_or(Position::ZERO, Tracker::position);
+        let end = self.ends.map_or(Position::ZERO, Ends::latest);
+        reading.epoch.lift_budget(end.max(admitted).max(reading.backlog_end));
     }
 
     /// Refreshes the first offset that is not yet due. Delayed messages become due even while

@@ -68,6 +68,22 @@ impl SourceLoop {
         Err(ControlError::NotBlocked)
     }
 
+    /// Returns the number of keys that were waiting for the dead-letter budget.
+    pub(crate) fn lift_budget(&self) -> Result<usize, ControlError> {
+        self.check_running()?;
+        // Lift the budget first. A shard that is settling a call then either sees that, or has
+        // requeued the message by the time its mutex is taken below.
+        for queue in self.queues.iter() {
+            queue.lift_budget();
+        }
+        let mut keys = 0;
+        for cell in self.shards.iter() {
+            keys += cell.shard.lock().retry_over_budget();
+            cell.notify();
+        }
+        Ok(keys)
+    }
+
     pub(crate) fn pause_queue(&mut self, queue: QueueId, now: Instant) -> Result<(), ControlError> {
         self.check_running()?;
         let was_paused = self.queues.control(queue, |it| {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use keylane_source::SourceStatus;
 
 use super::SourceLoop;
-use crate::control::{TenantState, TenantStatus};
+use crate::control::{LIFT_BUDGET, TenantState, TenantStatus};
 use crate::health::{Health, Problem, ProblemKind, SourceState};
 use crate::metrics::{FlowMetrics, Latency, Metrics, ShardMetrics};
 use crate::pipeline::shard::{ShardStats, Sweep};
@@ -227,8 +227,9 @@ impl SourceLoop {
         let over_budget = self.shards.iter().filter_map(|cell| cell.shard.lock().over_budget());
         if let Some((keys, example)) = over_budget.reduce(|all, next| (all.0 + next.0, all.1)) {
             let what = format!(
-                "the dead-letter budget is used up; keys that keep retrying: {keys}, such as {example}; \
-                 fix the cause, dead-letter them with a rule, or change `dead_letter_budget`"
+                "the dead-letter budget is used up; fix the cause or change `dead_letter_budget`, \
+                 or, if the messages themselves are invalid, dead-letter them with {LIFT_BUDGET}; \
+                 keys that keep retrying: {keys}, such as {example}"
             );
             problems.push(Problem::new(ProblemKind::DeadLetterBudget, None, what));
         }

@@ -3,10 +3,10 @@
 
 use std::time::{Duration, Instant};
 
-use super::{Lane, LaneState, Lanes, Reason, Wait};
+use super::{Lane, LaneState, Lanes, Reason, Wait, Watch};
 use crate::pipeline::shard::held::Held;
 use crate::pipeline::shard::retry::Random;
-use crate::pipeline::shared::chunk::Tag;
+use crate::pipeline::shared::chunk::{LastResult, Tag};
 use crate::pipeline::shared::tenant::{Tenant, TenantId};
 
 /// After the rate limit per key has changed, throttled lanes try again within this many
@@ -31,6 +31,23 @@ impl Probe {
             Self::Newest => Self::Random,
             Self::Random => Self::Oldest,
             Self::Oldest => Self::Newest,
+        }
+    }
+}
+
+impl Lane {
+    /// Returns whether the lane's first message waits for the dead-letter budget. While the breaker
+    /// is open, a rejected message has no timer, and waits for a probe instead.
+    pub(in crate::pipeline::shard) fn is_over_budget(&self) -> bool {
+        match self.reason() {
+            Some(reason) => {
+                matches!(reason, Reason::OverBudget | Reason::Watching(Watch::Malformed { .. }))
+            }
+            None => {
+                let last_result =
+                    self.head.as_ref().map(|head| head.tag.failure_record().last_result);
+                matches!(self.state, LaneState::Ready) && last_result == Some(LastResult::Rejected)
+            }
         }
     }
 }
@@ -91,6 +108,10 @@ impl Lanes {
             matches!(lane.reason(), Some(Reason::Postponed))
                 && lane.head.as_ref().is_some_and(|head| is_released(&head.tag))
         });
+    }
+
+    pub(in crate::pipeline::shard) fn wake_over_budget(&mut self) {
+        self.wake_early(Lane::is_over_budget);
     }
 
     /// Lets the throttled lanes request a token again soon. The delays are random so that the

@@ -71,8 +71,9 @@ pub(in crate::pipeline::shard) enum Reason {
 #[derive(Debug, Clone, Copy)]
 pub(in crate::pipeline::shard) enum Watch {
     /// The message has been malformed since this time. It waits for another message to succeed.
-    /// Such a success shows that the topic's message format has not changed.
-    Malformed { since: Instant },
+    /// Such a success shows that the topic's message format has not changed. `failed_at` is the end
+    /// of the message's last call.
+    Malformed { since: Instant, failed_at: Instant },
     /// The service has asked for no calls until this time. If another call succeeds, the request is
     /// assumed to have come from only one instance of the service, and the wait ends.
     RetryAfter { until: Instant },

@@ -1,7 +1,7 @@
 //! The engine's metadata for one message: its route, its lane, its attempts and its failures.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use keylane_source::{Message, Offset, QueueId};
@@ -129,8 +129,23 @@ pub(crate) struct FailureRecord {
     /// Whether the message was last postponed by throttling. If so, an operator who releases holds
     /// also ends its delay.
     pub(crate) is_throttled: bool,
-    /// Whether the last call found the message malformed while the dead-letter budget was used up.
-    pub(crate) waits_as_malformed: bool,
+    /// Since when the message has been malformed while the dead-letter budget was used up.
+    pub(crate) malformed_since: Option<Instant>,
+    pub(crate) last_result: LastResult,
+    /// How long the consumer's breaker had been open in total when [`Extra::failed_at`] was last
+    /// set.
+    pub(crate) outage_time: Duration,
+}
+
+/// The kinds of failure that health reports describe specially.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LastResult {
+    #[default]
+    Other,
+    /// The message was rejected while the dead-letter budget was used up.
+    Rejected,
+    /// An orderly listener has suspended the batch that began with the message.
+    Suspended,
 }
 
 /// Identifies a lane within its epoch. A *lane* is a sequence of messages that must run in order.
@@ -257,6 +272,9 @@ impl Tag {
     pub(crate) fn note_error(&mut self, error: Arc<str>) {
         let extra = self.extra_mut();
         extra.error = Some(error);
+        if let Some(record) = &mut extra.failure_record {
+            record.last_result = LastResult::Other;
+        }
         extra.postponed_at = None;
     }
 
@@ -269,18 +287,33 @@ impl Tag {
     }
 
     /// Returns when the message began to fail, moved forward so that the time for which it was
-    /// postponed does not count. Call this before [`note_error`](Self::note_error), which ends a
+    /// postponed, or the breaker was open, does not count. `outage_time` is how long the breaker has
+    /// been open in total. Call this before [`note_error`](Self::note_error), which ends a
     /// postponement.
-    pub(crate) fn failing_since(&mut self, now: Instant) -> Instant {
-        let extra = self.extra_mut();
-        let postponed = now.saturating_duration_since(extra.postponed_at.unwrap_or(now));
-        *extra.failed_at.insert(extra.failed_at.map_or(now, |at| at + postponed))
+    pub(crate) fn failing_since(&mut self, outage_time: Duration, now: Instant) -> Instant {
+        let since = now - self.failing_for(outage_time, now).unwrap_or_default();
+        self.extra_mut().failed_at = Some(since);
+        self.set_outage_time(outage_time);
+        since
     }
 
-    pub(crate) fn set_failed_at(&mut self, at: Instant) {
+    /// Returns the time that counts towards `give_up_after`, or `None` if no failure counts.
+    pub(crate) fn failing_for(&self, outage_time: Duration, now: Instant) -> Option<Duration> {
+        let age = self.postponed_at().unwrap_or(now).saturating_duration_since(self.failed_at()?);
+        Some(age.saturating_sub(outage_time.saturating_sub(self.failure_record().outage_time)))
+    }
+
+    pub(crate) fn set_failed_at(&mut self, at: Instant, outage_time: Duration) {
         let extra = self.extra_mut();
         extra.failed_at = Some(at);
         extra.postponed_at = None;
+        self.set_outage_time(outage_time);
+    }
+
+    fn set_outage_time(&mut self, outage_time: Duration) {
+        if !outage_time.is_zero() {
+            self.failure_record_mut().outage_time = outage_time;
+        }
     }
 
     pub(crate) fn last_error(&self) -> Option<&Arc<str>> {
