@@ -274,6 +274,22 @@ impl Headers {
         self.iter().filter(|(known, _)| *known == name.as_bytes()).last().map(|(_, value)| value)
     }
 
+    /// Returns the value of the first header with this name as text. Returns `None` if there is no
+    /// such header, or if its value is absent or not UTF-8.
+    ///
+    /// ```
+    /// use keylane_source::Headers;
+    ///
+    /// let headers = [("type", Some(&b"paid"[..])), ("id", Some(b"\xff")), ("flag", None)];
+    /// let headers: Headers = headers.into_iter().collect();
+    /// assert_eq!(headers.text("type"), Some("paid"));
+    /// assert_eq!(["id", "flag", "other"].map(|name| headers.text(name)), [None; 3]);
+    /// ```
+    #[doc(alias("get_str", "header_str", "getUserProperty"))]
+    pub fn text(&self, name: &str) -> Option<&str> {
+        str::from_utf8(self.get(name)??).ok()
+    }
+
     /// All headers, in order.
     pub fn iter(&self) -> HeadersIter<'_> {
         HeadersIter(self.0.as_deref().unwrap_or_default().iter())

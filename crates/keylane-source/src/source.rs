@@ -145,6 +145,13 @@ pub trait Source: Send {
         0
     }
 
+    /// Like [`metadata_max`](Self::metadata_max), for the last commits of a queue that is being
+    /// revoked or stopped. A source can afford more for these than for its periodic commits.
+    /// Default: `metadata_max`.
+    fn final_metadata_max(&self) -> usize {
+        self.metadata_max()
+    }
+
     /// Returns a source-specific fix to include in the engine's warning about a symptom. Not a
     /// stable API. Default: `None`.
     #[doc(hidden)]
@@ -273,6 +280,10 @@ impl<S: Source + ?Sized> Source for Box<S> {
     }
     fn metadata_max(&self) -> usize {
         (**self).metadata_max()
+    }
+
+    fn final_metadata_max(&self) -> usize {
+        (**self).final_metadata_max()
     }
 
     fn advice(&self, symptom: crate::advice::Symptom<'_>) -> Option<&'static str> {

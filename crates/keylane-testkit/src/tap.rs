@@ -275,6 +275,13 @@ impl<S: Source, T: Tap> Source for Tapped<S, T> {
         self.0.tap.metadata_max(&self.0.source)
     }
 
+    /// A tap that changes the limit changes it for all commits.
+    fn final_metadata_max(&self) -> usize {
+        let limit = self.metadata_max();
+        let source = &self.0.source;
+        if limit == source.metadata_max() { source.final_metadata_max() } else { limit }
+    }
+
     fn advice(&self, symptom: keylane_source::advice::Symptom<'_>) -> Option<&'static str> {
         self.0.source.advice(symptom)
     }
