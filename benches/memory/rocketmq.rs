@@ -12,7 +12,6 @@ mod broker;
 pub(super) fn fill(shape: Shape) -> Filled {
     let cluster = broker::Cluster::start(&["a"]);
     cluster.topic("a", "t", usize::try_from(shape.queues)?);
-    cluster.change(|state| state.brokers.values_mut().for_each(|one| one.heeds_bytes = true));
     for n in 0..shape.each() {
         for queue in 0..shape.queues {
             let key = (n * 7 + u64::from(queue)).to_string();

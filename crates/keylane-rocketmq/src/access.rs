@@ -68,8 +68,9 @@ impl Access {
     /// The function runs on its own thread, which all clones of this value share. The function is
     /// first called when a source, sink or client is created, and the creation waits for it for up
     /// to the request timeout. The function is called again after four fifths of the credentials'
-    /// lifetime, but at most once a second. After an error, the previous credentials stay in use,
-    /// and the function is called again within 10 s. If the function makes requests, give them a
+    /// lifetime, or sooner if a server rejects them, but at most once a second. After an error, the
+    /// previous credentials stay in use, and the function is called again within 10 s.
+    /// If the function makes requests, give them a
     /// timeout.
     ///
     /// ```
@@ -171,8 +172,14 @@ impl Access {
         Ok((self.keys.or(&temporary).sign(request), generation))
     }
 
-    /// Adds the reason to an access denial if the credentials could not be renewed.
-    pub(crate) fn explain(&self, error: Error) -> Error {
+    /// Handles the denial of a request that this generation of credentials has signed. Starts their
+    /// renewal if they were rejected, and adds the reason to the error if that has failed.
+    pub(crate) fn handle_denial(&self, error: Error, generation: u64) -> Error {
+        if let Some(provider) = &self.provider
+            && error.is_unauthenticated()
+        {
+            provider.reject(generation);
+        }
         if error.is_denied()
             && let Some(failure) = self.provider.as_deref().and_then(Provider::failure)
         {

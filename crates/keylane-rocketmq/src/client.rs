@@ -5,6 +5,7 @@
 //! order. There is no global state: a client's connections and threads end with it.
 
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -20,6 +21,7 @@ use crate::{Access, Error};
 
 mod calls;
 mod denials;
+mod exclusive;
 mod link;
 mod pool;
 mod route;
@@ -32,7 +34,8 @@ mod topics;
 mod transfers;
 mod waiting;
 
-pub(crate) use calls::Reply;
+use calls::Call;
+pub(crate) use calls::{Reply, Timeout};
 use denials::{DenialKey, Denials};
 use link::{Link, ThreadGuard};
 pub(crate) use link::{LinkListener, Responder};
@@ -71,13 +74,17 @@ impl WeakClient {
         connection: Connection,
         address: &str,
         request: Request,
-        timeout: Duration,
+        timeout: Timeout,
         reply: Reply,
     ) {
         // If the client is gone, `reply` is dropped, which reports that the client is closed.
-        if let Some(inner) = self.0.upgrade() {
-            Client(inner).call_on(connection, address, request, timeout, reply);
+        if let Some(client) = self.upgrade() {
+            client.call_on(connection, address, request, timeout, reply);
         }
+    }
+
+    fn upgrade(&self) -> Option<Client> {
+        self.0.upgrade().map(Client)
     }
 }
 
@@ -104,9 +111,9 @@ struct Inner {
     listen: Arc<dyn LinkListener>,
     /// The shared link to each address. `None` once the client is closed.
     links: Mutex<Option<HashMap<String, Slot<Link>>>>,
-    pool: Mutex<Pool<Link>>,
+    pool: Mutex<Pool<Link, (Request, Call)>>,
     /// At most one link to each address, for [`Connection::Bulk`].
-    bulk: Mutex<Pool<Link>>,
+    bulk: Mutex<Pool<Link, Infallible>>,
     /// The cached routes. This mutex is locked before `links`, `pool` and `bulk`.
     routes: Mutex<Routes>,
     is_proxied: AtomicBool,
@@ -186,7 +193,7 @@ impl Client {
         connection: Connection,
         address: &str,
         request: Request,
-        timeout: Duration,
+        timeout: Timeout,
         reply: Reply,
     ) {
         let (request, credentials) = match self.0.access.sign(request) {
@@ -195,39 +202,36 @@ impl Client {
         };
         let asked = DenialKey::new(address, &request).signed_with(credentials);
         if let Some(error) = self.0.denials.cached(&asked, Instant::now()) {
-            return reply.complete(Err(self.0.access.explain(error)));
+            return reply.complete(Err(self.0.access.handle_denial(error, credentials)));
         }
         let denials = Arc::clone(&self.0.denials);
         let access = Arc::clone(&self.0.access);
-        let look = move |answer| {
+        let check = move |answer| {
             denials
                 .check_response(asked, answer, Instant::now())
-                .map_err(|error| access.explain(error))
+                .map_err(|error| access.handle_denial(error, credentials))
         };
+        let reply = Reply::new(move |answer| reply.complete(answer.and_then(check)));
+        let call = Call::new(Instant::now(), timeout, reply);
         // Ignore disconnects of extra links: servers close idle connections, and that does not
         // affect the membership.
         let open = || self.open_link(address, Arc::new(NoopListener));
         let link = match connection {
             Connection::Shared => self.link(address),
-            Connection::Exclusive => self.0.pool.lock().reserve(address, Instant::now(), open),
+            Connection::Exclusive => return self.call_exclusively(address, request, call),
             Connection::Bulk => self.0.bulk.lock().share(address, Instant::now(), open),
         };
         let (link, reservation) = match link {
             Ok(found) => found,
-            Err(error) => return reply.complete(Err(error)),
+            Err(error) => return call.reply.complete(Err(error)),
         };
-        let reply = Reply::new(move |answer| {
-            // Release the pooled link before calling `reply`, so that a request sent by `reply` can
-            // reuse the link.
-            drop(reservation);
-            reply.complete(answer.and_then(look));
-        });
-        link.call(request, timeout, reply);
-    }
-
-    /// Returns the number of exclusive connections to this address that are in use.
-    pub(crate) fn exclusive_requests(&self, address: &str) -> usize {
-        self.0.pool.lock().reserved(address)
+        let release = |reply: Reply| {
+            Reply::new(move |answer| {
+                drop(reservation);
+                reply.complete(answer);
+            })
+        };
+        link.call(request, call.map_reply(release));
     }
 
     pub(crate) fn downgrade(&self) -> WeakClient {
@@ -254,7 +258,7 @@ impl Client {
         let reply = Reply::new(move |answer| {
             report(answer.and_then(|frame| read(&frame).map_err(Error::from)));
         });
-        self.call_on(Connection::Shared, address, request, self.0.timeout, reply);
+        self.call_on(Connection::Shared, address, request, Timeout::fixed(self.0.timeout), reply);
     }
 
     /// Requests the topic's route from each name server in turn, until one knows the topic. Reports
@@ -357,8 +361,10 @@ impl Client {
         *self.0.links.lock() = None;
         *self.0.alive.lock() = None;
         // Clear the pools last, when no further link can be opened.
-        self.0.pool.lock().clear();
-        self.0.bulk.lock().clear();
+        // Waiting requests fail as they are dropped, so the lock must be free by then.
+        let pool = std::mem::replace(&mut *self.0.pool.lock(), Pool::new());
+        drop(pool);
+        *self.0.bulk.lock() = Pool::new();
         match self.0.threads.recv_deadline(deadline) {
             Err(crossbeam_channel::RecvTimeoutError::Timeout) => {
                 Err(Error::timeout("close: a thread is still connecting or writing; it ends later"))

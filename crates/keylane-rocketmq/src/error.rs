@@ -31,6 +31,8 @@ enum Kind {
     Timeout,
     Refused(i32),
     Denied(i32),
+    /// A denial of the credentials themselves, and not of a permission.
+    Unauthenticated(i32),
     Unreadable,
     Closed,
 }
@@ -52,6 +54,10 @@ impl Error {
         Self { text: text.into(), kind: Kind::Denied(code) }
     }
 
+    pub(crate) fn unauthenticated(code: i32, text: impl Into<Arc<str>>) -> Self {
+        Self { text: text.into(), kind: Kind::Unauthenticated(code) }
+    }
+
     pub(crate) fn closed() -> Self {
         Self { text: "the client is closed".into(), kind: Kind::Closed }
     }
@@ -65,7 +71,7 @@ impl Error {
     /// The response code, if a broker or name server rejected the request.
     pub fn code(&self) -> Option<i32> {
         match self.kind {
-            Kind::Refused(code) | Kind::Denied(code) => Some(code),
+            Kind::Refused(code) | Kind::Denied(code) | Kind::Unauthenticated(code) => Some(code),
             _ => None,
         }
     }
@@ -79,6 +85,11 @@ impl Error {
         is_reported || self.is_timeout()
     }
 
+    /// Returns whether the request got no response, although the server may have handled it.
+    pub(crate) fn is_unanswered(&self) -> bool {
+        self.is_timeout() || self.is_unreachable()
+    }
+
     /// Whether a proxy refused a message because its topic has another message type.
     pub(crate) fn is_wrong_message_type(&self) -> bool {
         self.kind == Kind::Refused(response::MESSAGE_ILLEGAL)
@@ -87,7 +98,11 @@ impl Error {
 
     /// Whether authentication or authorization failed.
     pub fn is_denied(&self) -> bool {
-        matches!(self.kind, Kind::Denied(_))
+        matches!(self.kind, Kind::Denied(_) | Kind::Unauthenticated(_))
+    }
+
+    pub(crate) fn is_unauthenticated(&self) -> bool {
+        matches!(self.kind, Kind::Unauthenticated(_))
     }
 
     /// Whether an option or argument is invalid, so that a retry cannot help.

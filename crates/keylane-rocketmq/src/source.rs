@@ -36,6 +36,7 @@ use crate::client::{Client, now_ms};
 use crate::trace::{Trace, TraceCounters};
 use crate::{Config, Error};
 use fetch::Fetcher;
+use filter_watch::FilterWatch;
 use group::Group;
 use group::assignment::Assignment;
 use group::outsiders::Outsiders;
@@ -54,6 +55,7 @@ mod backoff;
 mod close;
 mod dispatch;
 pub(crate) mod fetch;
+mod filter_watch;
 mod group;
 mod handover;
 mod inbox;
@@ -80,6 +82,7 @@ pub struct RocketMqSource {
     /// Stores commit metadata in the state topic, if one is configured. Created by the first poll.
     handover: Option<Box<Handover>>,
     queue_keys: Option<QueueKeyWatch>,
+    filters: FilterWatch,
 }
 
 pub(crate) struct Member {
@@ -129,6 +132,7 @@ impl RocketMqSource {
     pub fn new(config: Config) -> Result<Self, Error> {
         config.validate()?;
         let queue_keys = QueueKeyWatch::new(config.key.as_ref());
+        let filters = FilterWatch::new(&config);
         let (outbox, inbox) = unbounded();
         let handler = RequestHandler { group: config.group.clone(), outbox: outbox.clone() };
         let name_servers = config.name_servers.clone();
@@ -170,7 +174,7 @@ impl RocketMqSource {
             errors: VecDeque::new(),
             closing: false,
         };
-        Ok(Self { member: Box::new(member), handover: None, queue_keys })
+        Ok(Self { member: Box::new(member), handover: None, queue_keys, filters })
     }
 
     /// Returns this member's client id.
@@ -241,7 +245,10 @@ impl Member {
         match self.worst_error() {
             Some(error) => SourceStatus::Trouble(error),
             None if self.group.is_joining() => SourceStatus::Joining,
-            None => self.mismatch.clone().map_or(SourceStatus::Working, SourceStatus::Degraded),
+            None => {
+                let problem = self.fetcher.stall().or_else(|| self.mismatch.clone());
+                problem.map_or(SourceStatus::Working, SourceStatus::Degraded)
+            }
         }
     }
 
@@ -263,7 +270,7 @@ impl Member {
                 self.request_seek(queue);
             }
             self.check(queue, now);
-            self.fetcher.schedule_pull(queue);
+            self.schedule(queue);
         }
     }
 
@@ -303,12 +310,24 @@ impl std::fmt::Debug for Member {
 
 /// Generates a unique client id. A counter distinguishes the members in one process. The process id
 /// distinguishes the processes on one machine. The time and 64 random bits distinguish different
-/// machines.
+/// machines. `mqadmin` shows the part before the `@` as a queue's owner.
 fn unique_client_id() -> String {
     static MEMBERS: AtomicU64 = AtomicU64::new(0);
     let member = MEMBERS.fetch_add(1, Ordering::Relaxed);
     let (random, process) = (random(), std::process::id());
-    format!("keylane@{process}#{:x}-{random:016x}-{member}", now_ms())
+    format!("{}@keylane-{process}#{:x}-{random:016x}-{member}", host(), now_ms())
+}
+
+/// Returns this machine's name, or `keylane` if it has no plain one.
+fn host() -> String {
+    let names = [
+        std::fs::read_to_string("/proc/sys/kernel/hostname").ok(),
+        std::env::var("HOSTNAME").ok(),
+        std::env::var("COMPUTERNAME").ok(),
+    ];
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+    let is_plain = |name: &&str| (1..=64).contains(&name.len()) && name.bytes().all(is_allowed);
+    names.iter().flatten().map(|name| name.trim()).find(is_plain).unwrap_or("keylane").to_owned()
 }
 
 fn random() -> u64 {
@@ -331,5 +350,12 @@ mod tests {
     fn client_ids_are_unique() {
         let ids: HashSet<String> = (0..1_000).map(|_| unique_client_id()).collect();
         assert_eq!(ids.len(), 1_000);
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn a_client_id_begins_with_the_host() {
+        let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
+        assert_eq!(unique_client_id().split('@').next(), Some(host.trim()));
     }
 }

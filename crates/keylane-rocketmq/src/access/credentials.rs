@@ -5,7 +5,7 @@
 use std::fmt;
 use std::panic::{AssertUnwindSafe, RefUnwindSafe, catch_unwind};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use parking_lot::{Condvar, Mutex};
@@ -79,9 +79,10 @@ pub(super) struct Keys {
 /// the user's function has returned.
 pub(super) struct Provider {
     shared: Arc<Shared>,
-    /// The user's function and the stop channel, until the first client starts the thread.
+    /// The user's function and the channel of rejections, until the first client starts the thread.
     unstarted: Mutex<Option<(Function, Receiver<()>)>>,
-    _stop: Sender<()>,
+    /// Signals that a server has rejected the latest keys. Dropping it stops the thread.
+    rejections: Sender<()>,
 }
 
 // `Access` must stay unwind safe. This is sound because the user's function runs only on its own
@@ -105,21 +106,21 @@ struct Latest {
 
 impl Provider {
     pub(super) fn new(function: Function) -> Self {
-        let (stop, stopped) = bounded(0);
+        let (rejections, rejected) = bounded(1);
         Self {
             shared: Arc::default(),
-            unstarted: Mutex::new(Some((function, stopped))),
-            _stop: stop,
+            unstarted: Mutex::new(Some((function, rejected))),
+            rejections,
         }
     }
 
     /// Starts the thread unless it is running, and waits for the function's first result.
     pub(super) fn start(&self, timeout: Duration) -> Result<(), Error> {
-        if let Some((function, stopped)) = self.unstarted.lock().take() {
+        if let Some((function, rejected)) = self.unstarted.lock().take() {
             let shared = Arc::clone(&self.shared);
             std::thread::Builder::new()
                 .name("rocketmq-credentials".to_owned())
-                .spawn(move || shared.run(&function, &stopped))
+                .spawn(move || shared.run(&function, &rejected))
                 .map_err(|error| Error::unreachable(format!("start a thread: {error}")))?;
         }
         let is_pending = |latest: &mut Latest| latest.keys.is_none() && latest.failure.is_none();
@@ -138,14 +139,25 @@ impl Provider {
         }
     }
 
+    /// Records that a server has rejected this generation of keys, which may have been replaced
+    /// before their expiry.
+    pub(super) fn reject(&self, generation: u64) {
+        let latest = self.shared.latest.lock();
+        if latest.generation == generation {
+            // The channel is full if a rejection is pending already.
+            let _ = self.rejections.try_send(());
+        }
+    }
+
     pub(super) fn failure(&self) -> Option<String> {
         self.shared.latest.lock().failure.clone()
     }
 }
 
 impl Shared {
-    fn run(&self, function: &Function, stopped: &Receiver<()>) {
+    fn run(&self, function: &Function, rejected: &Receiver<()>) {
         let mut retry_delay = DELAY_MIN;
+        let mut pause = DELAY_MIN;
         loop {
             let result = call(function);
             let delay = match &result {
@@ -160,9 +172,13 @@ impl Shared {
                 }
             };
             self.record(result);
-            if !sleep(delay, stopped) {
-                return;
-            }
+            // Forget the rejections from before this call. Cached denials repeat those that remain.
+            let _ = rejected.try_recv();
+            let start = Instant::now();
+            let Some(was_rejected) = sleep(delay, pause, rejected) else { return };
+            // Back off while each result is rejected, so that wrong keys do not flood their issuer.
+            let is_repeated = was_rejected && start.elapsed() < 2 * RETRY_DELAY_MAX;
+            pause = if is_repeated { RETRY_DELAY_MAX.min(pause * 2) } else { DELAY_MIN };
         }
     }
 
@@ -198,21 +214,27 @@ fn call(function: &Function) -> Result<Credentials, String> {
     }
 }
 
-/// Waits until `delay` has passed on the monotonic clock or on the wall clock. Returns `false` if
-/// the provider was dropped.
-fn sleep(delay: Duration, stopped: &Receiver<()>) -> bool {
-    let start = SystemTime::now();
-    let mut slept = Duration::ZERO;
+/// Waits until `delay` has passed on the monotonic clock or on the wall clock. After a rejection,
+/// waits only until `pause` has passed. Returns whether there was a rejection, or `None` if the
+/// provider was dropped.
+fn sleep(mut delay: Duration, pause: Duration, rejected: &Receiver<()>) -> Option<bool> {
+    let wall_start = SystemTime::now();
+    let start = Instant::now();
+    let mut was_rejected = false;
     loop {
-        let remaining = delay.saturating_sub(slept.max(start.elapsed().unwrap_or_default()));
+        let slept = start.elapsed().max(wall_start.elapsed().unwrap_or_default());
+        let remaining = delay.saturating_sub(slept);
         if remaining.is_zero() {
-            return true;
+            return Some(was_rejected);
         }
-        let step = remaining.min(CLOCK_CHECK_EVERY);
-        if stopped.recv_timeout(step) != Err(RecvTimeoutError::Timeout) {
-            return false;
+        match rejected.recv_timeout(remaining.min(CLOCK_CHECK_EVERY)) {
+            Ok(()) => {
+                was_rejected = true;
+                delay = delay.min(pause);
+            }
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => return None,
         }
-        slept += step;
     }
 }
 

@@ -4,7 +4,7 @@
 //! closes. The thread that removes a call reports its outcome, so each call is reported once.
 
 use std::collections::HashMap;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::Error;
 use crate::wire::Frame;
@@ -35,10 +35,53 @@ impl Drop for Reply {
     }
 }
 
+/// Brokers serve requests in parallel, so a response may follow those of requests that were sent up
+/// to this much later. A response that newer ones have overtaken counts as lost.
+const OVERTAKEN_MAX: Duration = Duration::from_secs(1);
+
+/// How long a call waits for its response.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Timeout {
+    total: Duration,
+    /// If set, the call waits beyond `total` until its connection has been silent for this long.
+    silence: Option<Duration>,
+}
+
+impl Timeout {
+    pub(crate) fn fixed(total: Duration) -> Self {
+        Self { total, silence: None }
+    }
+
+    /// The timeout of a request with a large response, which the broker may hold for `held`. The
+    /// call does not expire while its response, or one before it, is arriving: a retry would only
+    /// send the same bytes again.
+    pub(crate) fn of_transfer(held: Duration, timeout: Duration) -> Self {
+        Self { total: held + timeout, silence: Some(timeout) }
+    }
+}
+
 pub(crate) struct Call {
     pub(crate) sent: Instant,
     pub(crate) deadline: Instant,
+    silence: Option<Duration>,
     pub(crate) reply: Reply,
+}
+
+impl Call {
+    pub(crate) fn new(sent: Instant, timeout: Timeout, reply: Reply) -> Self {
+        Self { sent, deadline: sent + timeout.total, silence: timeout.silence, reply }
+    }
+
+    /// Returns the call with a callback that `wrap` builds around the present one.
+    pub(crate) fn map_reply(self, wrap: impl FnOnce(Reply) -> Reply) -> Self {
+        Self { reply: wrap(self.reply), ..self }
+    }
+
+    /// Returns a function that creates a call with the same deadline.
+    pub(crate) fn repeater(&self) -> impl FnOnce(Reply) -> Self + use<> {
+        let Self { sent, deadline, silence, .. } = *self;
+        move |reply| Self { sent, deadline, silence, reply }
+    }
 }
 
 /// Numbers a link's successive connections, so that a late report of an old connection's close does
@@ -55,8 +98,10 @@ pub(crate) struct Calls {
     /// When to check for expired calls. This time is not updated when a response arrives, so it may
     /// be earlier than every remaining deadline.
     next_expiry_check: Option<Instant>,
-    /// When the current connection last received a frame.
+    /// When the current connection last received a byte.
     last_received_at: Option<Instant>,
+    /// When the newest request with a response was sent.
+    newest_answered: Option<Instant>,
     has_received: bool,
 }
 
@@ -69,6 +114,7 @@ impl Calls {
             next_opaque: 0,
             next_expiry_check: None,
             last_received_at: None,
+            newest_answered: None,
             has_received: false,
         }
     }
@@ -78,6 +124,11 @@ impl Calls {
         self.connection = Some(ConnectionId(self.connections));
         self.last_received_at = None;
         ConnectionId(self.connections)
+    }
+
+    /// Returns the open connection, if it has received something.
+    pub(crate) fn working_connection(&self) -> Option<ConnectionId> {
+        self.last_received_at.and(self.connection)
     }
 
     pub(crate) fn is_connected(&self) -> bool {
@@ -118,14 +169,20 @@ impl Calls {
     }
 
     /// Removes and returns the call that a response belongs to, or `None` if the call has expired.
-    pub(crate) fn answered(&mut self, opaque: i32, now: Instant) -> Option<Call> {
-        self.record_received(now);
-        self.waiting.remove(&opaque)
+    pub(crate) fn answered(&mut self, opaque: i32) -> Option<Call> {
+        let call = self.waiting.remove(&opaque)?;
+        self.newest_answered = self.newest_answered.max(Some(call.sent));
+        Some(call)
     }
 
-    /// Records that a frame has arrived, which shows that the connection is alive.
-    pub(crate) fn record_received(&mut self, now: Instant) {
-        (self.last_received_at, self.has_received) = (Some(now), true);
+    /// Records that bytes have arrived, which shows that the connection is alive.
+    pub(crate) fn record_bytes(&mut self, now: Instant) {
+        self.last_received_at = Some(now);
+    }
+
+    /// Records that a whole frame has arrived, which shows that the peer speaks the protocol.
+    pub(crate) fn record_frame(&mut self) {
+        self.has_received = true;
     }
 
     /// Returns whether any connection of this link has ever received a frame.
@@ -139,10 +196,18 @@ impl Calls {
     }
 
     /// Removes and returns the expired calls. Also returns whether the connection seems dead. It
-    /// seems dead if no frame has arrived since one of the expired calls was sent.
+    /// seems dead if nothing has arrived since one of the expired calls was sent.
     pub(crate) fn expire(&mut self, now: Instant) -> (Vec<Call>, bool) {
         if self.next_expiry_check.is_none_or(|at| now < at) {
             return (Vec::new(), false);
+        }
+        for call in self.waiting.values_mut() {
+            let is_overtaken = self.newest_answered > Some(call.sent + OVERTAKEN_MAX);
+            if let (Some(silence), Some(heard), false) =
+                (call.silence, self.last_received_at, is_overtaken)
+            {
+                call.deadline = call.deadline.max(heard + silence);
+            }
         }
         let late = |call: &Call| call.deadline <= now;
         let expired: Vec<Call> =
@@ -157,11 +222,9 @@ impl Calls {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
 
     fn call(sent: Instant, seconds: u64) -> Call {
-        let deadline = sent + Duration::from_secs(seconds);
-        Call { sent, deadline, reply: Reply::new(|_| {}) }
+        Call::new(sent, Timeout::fixed(Duration::from_secs(seconds)), Reply::new(|_| {}))
     }
 
     fn at(start: Instant, seconds: u64) -> Instant {
@@ -182,10 +245,10 @@ mod tests {
         let (first, second) =
             (register(&mut calls, call(start, 1)), register(&mut calls, call(start, 1)));
         assert_ne!(first, second);
-        assert!(calls.answered(first, start).is_some());
-        assert!(calls.answered(first, start).is_none());
+        assert!(calls.answered(first).is_some());
+        assert!(calls.answered(first).is_none());
         assert_eq!(calls.expire(at(start, 1)).0.len(), 1);
-        assert!(calls.answered(second, start).is_none());
+        assert!(calls.answered(second).is_none());
         assert_eq!(calls.disconnected(connection).map(|left| left.len()), Some(0));
     }
 
@@ -216,12 +279,31 @@ mod tests {
         let early = register(&mut calls, call(start, 5));
         assert_eq!(calls.next_expiry_check(), Some(at(start, 5)));
         assert!(calls.expire(at(start, 4)).0.is_empty());
-        calls.answered(early, start);
+        calls.answered(early);
         assert_eq!(calls.next_expiry_check(), Some(at(start, 5)), "an answer does not search");
         assert!(calls.expire(at(start, 5)).0.is_empty());
         assert_eq!(calls.next_expiry_check(), Some(at(start, 30)));
         assert_eq!(calls.expire(at(start, 30)).0.len(), 1);
         assert_eq!(calls.next_expiry_check(), None);
+    }
+
+    #[test]
+    fn a_transfer_expires_once_its_connection_is_silent_or_has_skipped_it() {
+        for is_overtaken in [false, true] {
+            let start = Instant::now();
+            let mut calls = Calls::new();
+            calls.connected();
+            let timeout = Timeout::of_transfer(Duration::ZERO, Duration::from_secs(5));
+            register(&mut calls, Call::new(start, timeout, Reply::new(|_| {})));
+            let other = register(&mut calls, call(at(start, if is_overtaken { 2 } else { 1 }), 5));
+            calls.answered(other);
+            let mut expired_at = Vec::new();
+            for second in 3..30 {
+                calls.record_bytes(at(start, second.min(20)));
+                expired_at.extend(calls.expire(at(start, second)).0.iter().map(|_| second));
+            }
+            assert_eq!(expired_at, [if is_overtaken { 5 } else { 25 }]);
+        }
     }
 
     #[test]
@@ -231,11 +313,11 @@ mod tests {
         calls.connected();
         register(&mut calls, call(start, 1));
         assert!(calls.expire(at(start, 1)).1, "nothing ever came");
-        calls.record_received(at(start, 1));
+        calls.record_bytes(at(start, 1));
         register(&mut calls, call(at(start, 2), 1));
         assert!(calls.expire(at(start, 3)).1, "the last thing came before the call");
         register(&mut calls, call(at(start, 4), 1));
-        calls.record_received(at(start, 4));
+        calls.record_bytes(at(start, 4));
         let (expired, silent) = calls.expire(at(start, 5));
         assert_eq!((expired.len(), silent), (1, false), "slow, not dead");
     }

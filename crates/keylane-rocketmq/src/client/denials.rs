@@ -16,6 +16,11 @@ const CACHE_TTL: Duration = Duration::from_secs(30);
 /// The text that marks a denial from a broker before 5.3, whose response code is only a generic
 /// error.
 const BEFORE_5_3: &str = "AclException: ";
+/// Parts of a proxy's own denials, which also have only the code of a generic error.
+const OF_PROXY: [&str; 3] =
+    ["check signature failed", "username cannot be null", " has no permission to access "];
+/// The ends of a proxy's denials that begin with `User:`.
+const OF_USER: [&str; 2] = [" is not found.", " is disabled."];
 
 #[derive(Default)]
 pub(super) struct Denials(Mutex<HashMap<DenialKey, (Instant, Error)>>);
@@ -81,14 +86,14 @@ impl Denials {
         if asked.code == code::PULL_MESSAGE && why.contains("is forbidden") {
             return Err(Error::denied(answer.code, format!("access denied: {why}")));
         }
-        let mut text = format!("access denied: {why}");
         // Name the required permission only for an authorization failure. The other denials are
         // authentication failures, which no permission would fix.
-        if why.contains("permission") {
+        let error = if why.contains("permission") {
             let needs = code::permission(asked.code, &asked.topic, &asked.group);
-            text.push_str(&format!(" (requires {needs})"));
-        }
-        let error = Error::denied(answer.code, text);
+            Error::denied(answer.code, format!("access denied: {why} (requires {needs})"))
+        } else {
+            Error::unauthenticated(answer.code, format!("access denied: {why}"))
+        };
         let mut denials = self.0.lock();
         denials.retain(|_, (since, _)| now < *since + CACHE_TTL);
         denials.insert(asked, (now, error.clone()));
@@ -102,10 +107,16 @@ fn denial(answer: &Frame) -> Option<&str> {
     if answer.code == code::response::NO_PERMISSION {
         return Some(remark.trim_end_matches('.'));
     }
-    // The reason is followed by a Java stack frame, which is cut off.
-    let (_, why) = remark.split_once(BEFORE_5_3)?;
-    (answer.code == code::response::SYSTEM_ERROR)
-        .then(|| why.split(", org.apache").next().unwrap_or(why))
+    if answer.code != code::response::SYSTEM_ERROR {
+        return None;
+    }
+    if let Some((_, why)) = remark.split_once(BEFORE_5_3) {
+        // The reason is followed by a Java stack frame, which is cut off.
+        return why.split(", org.apache").next();
+    }
+    let is_of_user = remark.starts_with("User:") && OF_USER.iter().any(|end| remark.ends_with(end));
+    let is_denial = is_of_user || OF_PROXY.iter().any(|part| remark.contains(part));
+    is_denial.then(|| remark.trim_end_matches('.'))
 }
 
 #[cfg(test)]
@@ -166,6 +177,9 @@ mod tests {
                    org.apache.rocketmq.acl.plain.PlainPermissionManager.checkPerm(X.java:1)";
         assert_eq!(denial(&answer(1, old)), Some("No default permission for t"));
         assert_eq!(denial(&answer(16, "no")), Some("no"));
+        assert_eq!(denial(&answer(1, "check signature failed.")), Some("check signature failed"));
+        assert_eq!(denial(&answer(1, "User:k is not found.")), Some("User:k is not found"));
+        assert_eq!(denial(&answer(1, "topic t is not found.")), None);
         assert_eq!(denial(&answer(1, "the broker is busy")), None);
         assert_eq!(denial(&answer(0, "")), None);
     }

@@ -14,7 +14,7 @@
 //! 3. A connection that receives an undecodable frame is closed, because the start of the next
 //!    frame is unknown.
 
-use std::io::{BufReader, BufWriter, Write};
+use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::sync::Arc;
 use std::thread;
@@ -78,11 +78,12 @@ impl ThreadGuard {
 
 /// A handle to a link. Dropping it closes the connection and ends its threads.
 pub(crate) struct Link {
+    calls: Arc<Mutex<Calls>>,
     commands: Sender<Command>,
 }
 
 enum Command {
-    Call { request: Request, timeout: Duration, asked: Instant, reply: Reply },
+    Call(Request, Call),
     Write(Vec<u8>),
     Replay(Frame, Reply),
     Close,
@@ -97,11 +98,12 @@ impl Link {
         alive: ThreadGuard,
     ) -> Result<Self, Error> {
         let (commands, inbox) = unbounded();
+        let calls = Arc::new(Mutex::new(Calls::new()));
         let shared = Arc::new(Shared {
             address: address.to_owned(),
             connect_timeout,
             security,
-            calls: Mutex::new(Calls::new()),
+            calls: Arc::clone(&calls),
             listen,
             commands: commands.clone(),
             alive,
@@ -109,14 +111,23 @@ impl Link {
         spawn(format!("rocketmq-w-{address}"), move || {
             Writer { shared, stream: None, failed: None }.run(&inbox);
         })?;
-        Ok(Self { commands })
+        Ok(Self { calls, commands })
     }
 
-    /// Sends a request without blocking. `reply` runs on one of the link's threads.
-    pub(crate) fn call(&self, request: Request, timeout: Duration, reply: Reply) {
+    /// Sends a request without blocking. The call's reply runs on one of the link's threads.
+    pub(crate) fn call(&self, request: Request, call: Call) {
         // If the writer thread has ended, the reply is dropped, which fails the call.
-        let _ =
-            self.commands.send(Command::Call { request, timeout, asked: Instant::now(), reply });
+        let _ = self.commands.send(Command::Call(request, call));
+    }
+
+    /// Returns whether the server has ever sent a frame on this link.
+    pub(crate) fn has_received(&self) -> bool {
+        self.calls.lock().has_received()
+    }
+
+    /// Returns the open connection, if the server has sent something on it.
+    pub(crate) fn working_connection(&self) -> Option<ConnectionId> {
+        self.calls.lock().working_connection()
     }
 
     pub(crate) fn replay(&self, frame: Frame, reply: Reply) {
@@ -135,7 +146,7 @@ struct Shared {
     address: String,
     connect_timeout: Duration,
     security: Security,
-    calls: Mutex<Calls>,
+    calls: Arc<Mutex<Calls>>,
     listen: Arc<dyn LinkListener>,
     commands: Sender<Command>,
     /// Dropped when both threads have ended, because both hold this struct.
@@ -192,15 +203,14 @@ impl Writer {
     /// Executes a command. Returns `false` if the thread must exit.
     fn take(&mut self, command: Command) -> bool {
         match command {
-            Command::Call { request, timeout, asked, reply } => {
-                let deadline = asked + timeout;
-                if Instant::now() >= deadline {
-                    let error = format!("no connection within {timeout:?}");
-                    reply.complete(Err(Error::timeout(error).context(&self.shared.address)));
+            Command::Call(request, call) => {
+                if Instant::now() >= call.deadline {
+                    let error = format!("no connection within {:?}", call.deadline - call.sent);
+                    call.reply.complete(Err(Error::timeout(error).context(&self.shared.address)));
                 } else if let Err(error) = self.connect() {
-                    reply.complete(Err(error));
+                    call.reply.complete(Err(error));
                 } else {
-                    self.send(&request, Call { sent: asked, deadline, reply });
+                    self.send(&request, call);
                 }
             }
             // Do not reconnect to send a response, because the broker's request arrived on the lost
@@ -251,7 +261,7 @@ impl Writer {
         let (expired, silent) = self.shared.calls.lock().expire(now);
         for call in expired {
             let waited = call.deadline.saturating_duration_since(call.sent);
-            let error = format!("no response within {waited:?}");
+            let error = format!("no response within {:?}", whole_millis(waited));
             call.reply.complete(Err(Error::timeout(error).context(&self.shared.address)));
         }
         if silent {
@@ -314,8 +324,12 @@ impl Writer {
     }
 }
 
-fn dial(address: &str, timeout: Duration) -> std::io::Result<TcpStream> {
-    let mut failure = std::io::Error::new(std::io::ErrorKind::NotFound, "no such host");
+fn whole_millis(duration: Duration) -> Duration {
+    Duration::new(duration.as_secs(), duration.subsec_millis() * 1_000_000)
+}
+
+fn dial(address: &str, timeout: Duration) -> io::Result<TcpStream> {
+    let mut failure = io::Error::new(io::ErrorKind::NotFound, "no such host");
     for target in address.to_socket_addrs()? {
         match TcpStream::connect_timeout(&target, timeout) {
             Ok(stream) => {
@@ -329,9 +343,26 @@ fn dial(address: &str, timeout: Duration) -> std::io::Result<TcpStream> {
     Err(failure)
 }
 
+/// The reading half of a connection. It records each read, because a large frame can take longer
+/// than a call's timeout.
+struct Input<'a> {
+    stream: Stream,
+    calls: &'a Mutex<Calls>,
+}
+
+impl Read for Input<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let read = self.stream.read(buffer)?;
+        if read > 0 {
+            self.calls.lock().record_bytes(Instant::now());
+        }
+        Ok(read)
+    }
+}
+
 /// Reads until the connection ends, and reports its end.
-fn read(shared: &Shared, connection: ConnectionId, input: Stream) {
-    let mut input = BufReader::with_capacity(64 * 1024, input);
+fn read(shared: &Shared, connection: ConnectionId, stream: Stream) {
+    let mut input = BufReader::with_capacity(64 * 1024, Input { stream, calls: &shared.calls });
     let error = loop {
         match Frame::read_from(&mut input) {
             Ok(Some(frame)) => handle_frame(shared, frame),
@@ -346,21 +377,20 @@ fn read(shared: &Shared, connection: ConnectionId, input: Stream) {
         " without a response: it may require TLS"
     };
     let error = Error::unreachable(format!("{}: {error}{hint}", shared.address));
-    input.get_ref().end();
+    input.get_ref().stream.end();
     shared.lost(connection, &error);
 }
 
 fn handle_frame(shared: &Shared, frame: Frame) {
-    let now = Instant::now();
+    shared.calls.lock().record_frame();
     if frame.is_response() {
-        let call = shared.calls.lock().answered(frame.opaque, now);
+        let call = shared.calls.lock().answered(frame.opaque);
         match call {
             Some(call) => call.reply.complete(Ok(frame)),
             None => log::debug!("rocketmq {}: late response", shared.address),
         }
         return;
     }
-    shared.calls.lock().record_received(now);
     let responder = Responder { opaque: frame.opaque, commands: shared.commands.clone() };
     if shared.listen.request(&shared.address, &frame, responder) {
         return;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::bounded;
 use keylane_source::{Position, QueueId, Watermark};
 
-use super::{Client, Connection, Reply, Route};
+use super::{Client, Connection, Reply, Route, Timeout};
 use crate::channel::receive;
 use crate::wire::reply::{self, Failure};
 use crate::wire::request::{self, Request};
@@ -40,7 +40,8 @@ impl Client {
             false => Connection::Shared,
         };
         let frame = self.wait(|client, report| {
-            client.call_on(connection, address, request, client.0.timeout, Reply::new(report));
+            let timeout = Timeout::fixed(client.0.timeout);
+            client.call_on(connection, address, request, timeout, Reply::new(report));
         })?;
         Ok(read(&frame)?)
     }

@@ -47,13 +47,16 @@ impl Member {
                 self.request_bound(queue, generation, bound)
             }
             Incoming::Sampled { queue, found } => self.handle_sample(queue, found, now),
-            Incoming::Pulled { queue, generation, sent, may_return_backlog, answer } => {
-                self.handle_pull(queue, generation, sent, answer, now);
-                if may_return_backlog {
-                    self.fetcher.release_slot(queue);
+            Incoming::Pulled { queue, generation, sent, spent, answer } => {
+                if let Some((permit, transfer)) = spent {
+                    self.fetcher.release(queue, permit, transfer, now);
                 }
+                self.handle_pull(queue, generation, sent, answer, now);
             }
-            Incoming::WindowPulled { queue, generation, pull, answer } => {
+            Incoming::WindowPulled { queue, generation, pull, spent, answer } => {
+                if let Some((permit, transfer)) = spent {
+                    self.fetcher.release(queue, permit, transfer, now);
+                }
                 self.handle_window_pull(queue, generation, pull, answer, now);
             }
             Incoming::Checked { queue, generation, asked, answer } => {

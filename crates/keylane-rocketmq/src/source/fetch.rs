@@ -7,17 +7,18 @@
 //! | --- | --- |
 //! | [`reader`] | one queue's position, buffer and next pull |
 //! | [`window`] | several pulls of one queue's backlog in flight |
-//! | [`slots`] | limits the pulls in flight at each broker |
+//! | [`budget`] | limits the pulls in flight at each broker |
 //! | [`pull`] | the requests that make up one pull |
 //! | [`decode`] | decodes a response, on the thread that read it |
 //! | [`reset_checks`] | detects an offset reset on an idle or paused queue |
+//! | [`stalls`] | detects a lagging queue that delivers nothing |
 //! | [`first_offsets`], [`end_offsets`] | keep the bounds of each queue current |
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use keylane_source::{FetchLimits, Position, QueueId, SourceEvent};
+use keylane_source::{FetchLimits, Position, QueueId, SourceError, SourceEvent};
 
 use super::Member;
 use super::group::subscriptions::Subscriptions;
@@ -25,29 +26,21 @@ use super::queue::{Generation, Next};
 use crate::wire::body::SubscriptionData;
 use crate::wire::code::response;
 use crate::{Config, Error};
+use budget::{Budget, Line, Permit, Transfer};
 use decode::{Decoder, Pulled};
 use first_offsets::FirstOffsets;
-use slots::Slots;
+use stalls::{Lagging, Stalls};
 use window::WindowPull;
 
+pub(super) mod budget;
 pub(crate) mod decode;
 mod end_offsets;
 mod first_offsets;
 mod pull;
 pub(super) mod reader;
 pub(super) mod reset_checks;
-mod slots;
+mod stalls;
 pub(super) mod window;
-
-/// The maximum number of non-pipelined backlog pulls in flight per broker. The limit is needed
-/// because their responses are large or of unknown size. It is high enough that one queue's
-/// response can arrive while the responses of other queues are being read.
-const ORDINARY_SLOTS: usize = 16;
-/// The number of slots (semaphore permits) per broker for pipelined pulls.
-const WINDOW_SLOTS: usize = 64;
-/// The predicted response bytes that one of a broker's slots covers. A pipelined pull with a larger
-/// predicted response takes several slots.
-const WINDOW_SLOT_BYTES: usize = 64 * 1024;
 
 /// The fetch state that all queues share.
 pub(super) struct Fetcher {
@@ -59,10 +52,12 @@ pub(super) struct Fetcher {
     ready: VecDeque<QueueId>,
     /// Queues that may need a pull.
     to_pull: Vec<QueueId>,
-    ordinary_slots: Slots,
-    window_slots: Slots,
-    /// The number of pipelined pulls in flight, across all brokers.
-    window_pulls: usize,
+    /// The budget of each broker, by name.
+    budgets: HashMap<Option<&'static str>, Budget>,
+    call_timeout: Duration,
+    /// The number of pulls in flight that hold a permit, across all brokers.
+    backlog_pulls: usize,
+    stalls: Stalls,
     first_offsets: FirstOffsets,
     ends_due: Instant,
 }
@@ -74,9 +69,10 @@ impl Fetcher {
             limits: FetchLimits { messages: config.pull_messages, bytes: config.pull_bytes },
             ready: VecDeque::new(),
             to_pull: Vec::new(),
-            ordinary_slots: Slots::new(ORDINARY_SLOTS),
-            window_slots: Slots::new(WINDOW_SLOTS),
-            window_pulls: 0,
+            budgets: HashMap::new(),
+            call_timeout: config.call_timeout,
+            backlog_pulls: 0,
+            stalls: Stalls::default(),
             first_offsets: FirstOffsets::default(),
             ends_due: now + end_offsets::POLL_EVERY,
         }
@@ -86,13 +82,30 @@ impl Fetcher {
         self.limits = limits;
     }
 
-    pub(super) fn schedule_pull(&mut self, queue: QueueId) {
-        self.to_pull.push(queue);
+    fn budget(&mut self, queue: QueueId) -> &mut Budget {
+        self.budgets.entry(queue.broker()).or_insert_with(|| Budget::new(self.call_timeout))
     }
 
-    /// Releases the broker's slot that a completed non-pipelined pull has held.
-    pub(super) fn release_slot(&mut self, queue: QueueId) {
-        self.ordinary_slots.release(queue, 1);
+    /// Returns the slots of a completed pull to its broker's budget.
+    pub(super) fn release(
+        &mut self,
+        queue: QueueId,
+        permit: Permit,
+        transfer: Transfer,
+        now: Instant,
+    ) {
+        self.backlog_pulls -= 1;
+        self.budget(queue).release(permit, transfer, now);
+    }
+
+    /// Returns whether the link to the queue's broker has recently been slow.
+    fn is_slow(&self, queue: QueueId, now: Instant) -> bool {
+        self.budgets.get(&queue.broker()).is_some_and(|budget| budget.is_slow(now))
+    }
+
+    /// Returns an error while a lagging queue delivers nothing without an error of its own.
+    pub(super) fn stall(&self) -> Option<SourceError> {
+        self.stalls.problem().map(|text| SourceError::retryable(text.to_owned()))
     }
 
     pub(super) fn first_offset(&self, queue: QueueId) -> Option<Position> {
@@ -126,53 +139,55 @@ impl Member {
             self.request_pull(id, now);
             self.check(id, now);
         }
-        // Give the free slots to the waiting queues. After a queue has sent its pull, check again
-        // what it needs: it may need a further pull, or a different kind of pull.
-        loop {
-            let id = if let Some(id) = self.fetcher.window_slots.next_in_line() {
-                self.send_window_pull(id, now);
-                id
-            } else if let Some(id) = self.fetcher.ordinary_slots.next_in_line() {
-                self.send_ordinary_pull(id, now);
-                id
-            } else {
-                return;
-            };
+        // After a queue has had its turn, check again what it needs: it may need a further pull, or
+        // a different kind of pull.
+        while let Some((id, line)) =
+            self.fetcher.budgets.values_mut().find_map(Budget::next_in_line)
+        {
+            self.send_backlog_pull(id, line, now);
             self.request_pull(id, now);
         }
     }
 
-    /// Puts the queue in line for the slot that its next pull needs, or sends a long poll.
+    /// Puts the queue in line for its broker's budget, or sends a long poll.
     fn request_pull(&mut self, id: QueueId, now: Instant) {
         let Some(queue) = self.queues.get_mut(&id) else { return };
-        if queue.wants_window_pull(self.fetcher.limits, now) {
-            self.fetcher.window_slots.request(id);
-            if queue.rest().is_none() {
-                return;
-            }
-        }
-        if queue.wants_backlog_pull(now) {
-            self.fetcher.ordinary_slots.request(id);
+        if queue.wants_backlog_pull(now) || queue.wants_window_pull(self.fetcher.limits, now) {
+            self.fetcher.budget(id).request(id, queue.line());
         } else if let Some(plan) = queue.plan_pull(now) {
-            self.send_pull(id, plan, now);
+            self.send_pull(id, plan, None, now);
         }
     }
 
-    fn send_ordinary_pull(&mut self, id: QueueId, now: Instant) {
+    /// Sends the pull that the queue needs at its turn, unless it no longer needs one.
+    fn send_backlog_pull(&mut self, id: QueueId, line: Line, now: Instant) {
         let Some(queue) = self.queues.get_mut(&id) else { return };
-        let Some(plan) = queue.plan_pull(now) else { return };
-        if plan.may_return_backlog {
-            self.fetcher.ordinary_slots.take(id, 1);
+        let is_ordinary_due = queue.wants_backlog_pull(now);
+        // The rest of a response goes first, because later pages cannot be joined before it.
+        let mut plan = None;
+        if !(is_ordinary_due && queue.rest().is_some()) {
+            plan = queue.plan_window_pull(self.fetcher.limits, now);
         }
-        self.send_pull(id, plan, now);
+        if plan.is_none() && is_ordinary_due {
+            plan = queue.plan_pull(now);
+        }
+        let Some(plan) = plan else { return };
+        let permit = self.fetcher.budget(id).take(line, plan.window.map(|pull| pull.size.bytes));
+        self.fetcher.backlog_pulls += 1;
+        self.send_pull(id, plan, Some(permit), now);
     }
 
-    fn send_window_pull(&mut self, id: QueueId, now: Instant) {
-        let Some(queue) = self.queues.get_mut(&id) else { return };
-        let Some(plan) = queue.plan_window_pull(self.fetcher.limits, now) else { return };
-        self.fetcher.window_slots.take(id, plan.window.map_or(0, slots_for));
-        self.fetcher.window_pulls += 1;
-        self.send_pull(id, plan, now);
+    /// Scans for lagging queues that deliver nothing. A queue with an error is reported already.
+    fn check_stalls(&mut self, now: Instant) {
+        let healthy = self.queues.values().filter(|it| !self.queue_errors.contains_key(&it.id));
+        let lagging = healthy.filter_map(|queue| {
+            let budget = self.fetcher.budgets.get(&queue.id.broker());
+            let line_moved_at = budget.and_then(|budget| budget.line_moved_at(queue.id));
+            Some(Lagging { queue: queue.id, delivered: queue.lags_from()?, line_moved_at })
+        });
+        if let Some(problem) = self.fetcher.stalls.update(lagging, now) {
+            log::warn!("{problem}");
+        }
     }
 
     /// Schedules the queue for delivery if it has something to deliver, and otherwise for a pull.
@@ -195,7 +210,7 @@ impl Member {
         answer: Result<Pulled, Error>,
         now: Instant,
     ) {
-        self.note_reachability(id, answer.as_ref().err(), now);
+        self.record_pull_result(id, &answer, now);
         match &answer {
             Ok(Pulled::Reset { to }) => return self.follow_reset(id, *to),
             Err(error) if error.is_configuration() => {
@@ -232,9 +247,7 @@ impl Member {
         answer: Result<Pulled, Error>,
         now: Instant,
     ) {
-        self.fetcher.window_slots.release(id, slots_for(pull));
-        self.fetcher.window_pulls -= 1;
-        self.note_reachability(id, answer.as_ref().err(), now);
+        self.record_pull_result(id, &answer, now);
         match &answer {
             Ok(Pulled::Reset { to }) => return self.follow_reset(id, *to),
             Err(error) => log::debug!("pull {id} ahead, at {}: {error}", pull.from),
@@ -243,6 +256,15 @@ impl Member {
         let Some(queue) = self.queues.get_mut(&id) else { return };
         queue.window_pulled(generation, pull.id, answer, self.fetcher.limits, now);
         self.schedule(id);
+    }
+
+    /// Records what the result of any kind of pull shows about the broker.
+    fn record_pull_result(&mut self, id: QueueId, answer: &Result<Pulled, Error>, now: Instant) {
+        let error = answer.as_ref().err();
+        self.note_reachability(id, error, now);
+        if error.is_some_and(Error::is_unanswered) && self.queues.contains_key(&id) {
+            self.offsets.handle_lost_pull(id);
+        }
     }
 
     /// Discards the pipelined pulls of the queues that a failover may have affected. `is_affected`
@@ -255,12 +277,6 @@ impl Member {
             }
         }
     }
-}
-
-/// Returns the number of slots that a pipelined pull takes. The number is capped, so that a broker
-/// can always have `ORDINARY_SLOTS` such pulls in flight, however large they are.
-fn slots_for(pull: WindowPull) -> usize {
-    pull.size.bytes.div_ceil(WINDOW_SLOT_BYTES).clamp(1, WINDOW_SLOTS / ORDINARY_SLOTS)
 }
 
 /// Returns a subscription's topic and the decoder for its messages.

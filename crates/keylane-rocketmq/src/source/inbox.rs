@@ -10,6 +10,7 @@ use keylane_source::{Commit, Position, QueueId, ResetCause};
 
 use super::admin::resend::Resend;
 use super::admin::status::StatusRequest;
+use super::fetch::budget::{Permit, Transfer};
 use super::fetch::decode::Pulled;
 use super::fetch::window::WindowPull;
 use super::locks::requests::LockRequest;
@@ -30,7 +31,7 @@ pub(crate) enum Incoming {
         address: String,
         error: Error,
     },
-    /// An operator has reset the group's offsets. Brokers before 5.0 leave it to the members to
+    /// An operator has reset the group's offsets. Brokers before 5.2 leave it to the members to
     /// store the new offsets.
     OffsetsMoved {
         offsets: Vec<(QueueId, Position)>,
@@ -92,15 +93,15 @@ pub(crate) enum Incoming {
         queue: QueueId,
         generation: Generation,
         sent: Instant,
-        /// Whether the pull holds one of the slots that limit the backlog pulls in flight at its
-        /// broker.
-        may_return_backlog: bool,
+        /// The pull's share of the budget, unless it is a long poll.
+        spent: Option<(Permit, Transfer)>,
         answer: Result<Pulled, Error>,
     },
     WindowPulled {
         queue: QueueId,
         generation: Generation,
         pull: WindowPull,
+        spent: Option<(Permit, Transfer)>,
         answer: Result<Pulled, Error>,
     },
     /// The response to a pull that only checks for an offset reset.

@@ -32,6 +32,7 @@ impl Source for RocketMqSource {
         if let Some(watch) = &mut self.queue_keys {
             watch.observe(&events[before..]);
         }
+        self.filters.observe(&events[before..], |queue| self.member.fetcher.first_offset(queue));
         result
     }
 
@@ -39,6 +40,7 @@ impl Source for RocketMqSource {
         if let Some(handover) = &mut self.handover {
             handover.seek(queue, to);
         }
+        self.filters.on_seek(queue, to);
         self.member.seek(queue, to);
     }
 

@@ -78,6 +78,11 @@ impl Offsets {
         self.acknowledged.mark_unconfirmed();
     }
 
+    /// Records that a pull got no response, which may have been the only report of a reset.
+    pub(super) fn handle_lost_pull(&mut self, queue: QueueId) {
+        self.acknowledged.suspect_reset(queue);
+    }
+
     pub(super) fn cancel_seek(&mut self, queue: QueueId) {
         self.seeks.remove(&queue);
     }

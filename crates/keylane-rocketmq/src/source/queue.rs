@@ -22,7 +22,8 @@ use keylane_source::{
 };
 
 use super::backoff::Backoff;
-use super::fetch::decode::{MasterId, Pulled};
+use super::fetch::budget::Line;
+use super::fetch::decode::{Found, MasterId, Pulled};
 use super::fetch::reader::{PullPlan, Reader};
 use super::fetch::window::PullId;
 use crate::Error;
@@ -302,7 +303,19 @@ impl Queue {
     /// Returns whether a non-pipelined pull of a backlog is due, as opposed to a long poll.
     pub(crate) fn wants_backlog_pull(&self, now: Instant) -> bool {
         !self.paused
-            && self.reader().is_some_and(|reader| reader.wants_pull(now) && reader.has_more())
+            && self
+                .reader()
+                .is_some_and(|reader| reader.wants_pull(now) && reader.expects_backlog())
+    }
+
+    /// Returns the line in which the queue waits for its broker's budget.
+    pub(crate) fn line(&self) -> Line {
+        self.reader().map_or(Line::Live, Reader::line)
+    }
+
+    /// Returns the delivered position, if the engine waits for messages that the queue has.
+    pub(crate) fn lags_from(&self) -> Option<Position> {
+        if self.paused { None } else { self.reader()?.lags_from() }
     }
 
     /// Returns the next non-pipelined pull if one is due, and records it as in flight.
@@ -373,7 +386,7 @@ impl Queue {
         now: Instant,
     ) -> (Option<PullPlan>, Option<Instant>) {
         let Phase::Reading(reader) = &mut self.phase else { return (None, None) };
-        reader.plan_check(self.generation, every, now)
+        reader.plan_check(self.generation, every, self.paused, now)
     }
 
     /// Ends a check that has sent no pull. Returns `None` if the check is stale.
@@ -397,11 +410,17 @@ impl Queue {
         }
         reader.end_check(answer.is_ok().then_some(now));
         match answer {
-            Ok(pulled) => {
-                let Pulled::OutOfRange { begin, end } = pulled else { return None };
+            Ok(Pulled::OutOfRange { begin, end }) => {
                 // Ignore the response if the reader has advanced since the check was sent.
                 (asked == reader.position()).then(|| self.out_of_range(asked, begin, end))
             }
+            Ok(Pulled::Found(Found { end, .. }) | Pulled::Nothing { end, .. }) => {
+                if let EndOffset::At(end) = end {
+                    reader.record_checked_end(end);
+                }
+                None
+            }
+            Ok(Pulled::Reset { .. }) => None,
             Err(error) => {
                 log::debug!("check for an offset reset of {}: {error}", self.id);
                 None

@@ -9,6 +9,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -16,6 +17,8 @@ use std::time::{Duration, Instant};
 // The paths are explicit, because a benchmark includes this file from another directory.
 #[path = "broker/frame.rs"]
 pub(crate) mod frame;
+#[path = "broker/link.rs"]
+mod link;
 #[path = "broker/proxy.rs"]
 pub(crate) mod proxy;
 #[path = "broker/serve.rs"]
@@ -39,6 +42,8 @@ pub(crate) struct Shared {
     state: Mutex<State>,
     /// Signaled when the state changes, so that held pulls check for messages again.
     changed: Condvar,
+    /// When a link of limited bandwidth has sent all the bytes that were given to it.
+    link_free_at: Mutex<Instant>,
 }
 
 /// Selects the fault of a request by its server, code and fields. The name server has no name.
@@ -61,6 +66,8 @@ pub(crate) struct State {
     pub(crate) pulls_in_flight_max: usize,
     /// Setting this ends every [`What::Block`].
     pub(crate) is_unblocked: bool,
+    /// The bytes per second of a link that all responses share. `None` is unlimited.
+    pub(crate) bandwidth: Option<u32>,
     /// The number of connections accepted so far.
     connections: u64,
     ended: bool,
@@ -101,12 +108,13 @@ pub(crate) struct Broker {
     /// The response code of a successful send.
     pub(crate) send_code: i32,
     connections: HashMap<u64, Arc<Mutex<TcpStream>>>,
-    /// Whether the broker honors a pull's byte limit, as versions since 5.0 do.
-    pub(crate) heeds_bytes: bool,
+    /// Further connections are closed as soon as they are accepted, as by a load balancer.
+    pub(crate) connections_max: Option<usize>,
     pub(crate) transfer: TransferLimits,
 }
 
-/// The most that a broker returns for one pull. The first message is returned whatever its size.
+/// The most that a broker returns for one pull. The first message is returned whatever its size. As
+/// in Apache's broker, the byte limit in the request is ignored.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TransferLimits {
     pub(crate) messages: usize,
@@ -162,7 +170,11 @@ impl Cluster {
     /// Starts a name server, and brokers with these names.
     pub(crate) fn start(brokers: &[&'static str]) -> Self {
         let state = State { lock_lease: Duration::from_secs(60), ..State::default() };
-        let shared = Arc::new(Shared { state: Mutex::new(state), changed: Condvar::new() });
+        let shared = Arc::new(Shared {
+            state: Mutex::new(state),
+            changed: Condvar::new(),
+            link_free_at: Mutex::new(Instant::now()),
+        });
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let name_server = listener.local_addr().unwrap().to_string();
         let cluster =
@@ -246,14 +258,16 @@ impl Cluster {
         self.shared.listen(listener, name);
     }
 
-    /// Kills a broker. It loses its connections, members and locks, but keeps its messages and
-    /// offsets.
+    /// Kills a broker. It keeps only its messages and offsets.
     pub(crate) fn down(&self, name: &str) {
         let mut state = self.shared.lock();
         let broker = state.brokers.get_mut(name).unwrap();
         broker.up = false;
         broker.members.clear();
+        broker.subscriptions.clear();
         broker.locks.clear();
+        // A pending reset has reached the stored offsets, but no pull will report it.
+        broker.offsets.extend(broker.resets.drain());
         for (_, stream) in broker.connections.drain() {
             let _ = stream.lock().unwrap().shutdown(Shutdown::Both);
         }
@@ -367,6 +381,11 @@ impl Shared {
                     return;
                 }
                 let stream = stream.unwrap();
+                let is_full = |it: &Broker| it.connections_max <= Some(it.connections.len());
+                let limited = state.brokers.get(name).filter(|it| it.connections_max.is_some());
+                if limited.is_some_and(is_full) {
+                    continue;
+                }
                 stream.set_nodelay(true).unwrap();
                 state.connections += 1;
                 let id = state.connections;
@@ -388,6 +407,7 @@ impl Shared {
         mut input: TcpStream,
         output: &Arc<Mutex<TcpStream>>,
     ) {
+        let unsent = Arc::new(AtomicUsize::new(0));
         while let Some(request) = Frame::read(&mut input) {
             self.wait_while_it_hangs(name);
             let target = proxy::target(&request).filter(|_| name == PROXY);
@@ -398,6 +418,7 @@ impl Shared {
                 continue;
             }
             let (shared, output) = (Arc::clone(self), Arc::clone(output));
+            let unsent = Arc::clone(&unsent);
             let is_slow = matches!(fault, Some(What::Slow(_)));
             let blocks = matches!(fault, Some(What::Block));
             let in_flight = (request.code == 11).then(|| PullInFlight::new(self));
@@ -405,19 +426,18 @@ impl Shared {
                 if let Some(What::Slow(delay)) = fault {
                     thread::sleep(delay);
                 }
+                let serve = || match name {
+                    PROXY => shared.answer_as_proxy(id, &request),
+                    _ => shared.answer(name, id, &request),
+                };
                 let mut answer = match fault {
-                    None | Some(What::Spoil(_) | What::Skip(_) | What::Slow(_) | What::Block)
-                        if name == PROXY =>
-                    {
-                        shared.answer_as_proxy(id, &request)?
-                    }
                     None | Some(What::Spoil(_) | What::Skip(_) | What::Slow(_) | What::Block) => {
-                        shared.answer(name, id, &request)?
+                        serve()?
                     }
                     Some(What::Refuse(code)) => Frame::answer(code),
                     Some(What::Pretend) => Frame::answer(0),
                     Some(What::Ignore) => return None,
-                    Some(What::LoseResponse) => return shared.answer(name, id, &request).and(None),
+                    Some(What::LoseResponse) => return serve().and(None),
                     Some(What::HangUp) => {
                         let _ = output.lock().unwrap().shutdown(Shutdown::Both);
                         return None;
@@ -438,7 +458,8 @@ impl Shared {
                     drop(shared.changed.wait_while(shared.lock(), late).unwrap());
                 }
                 drop(in_flight);
-                (!request.one_way).then(|| answer.write(request.opaque, 1, &output))
+                (!request.one_way)
+                    .then(|| shared.respond(name, &request, &answer, &output, &unsent))
             };
             // Neither a long poll nor a forwarded request blocks the connection.
             if (holds || is_slow || target.is_some()) && !blocks {
@@ -491,13 +512,21 @@ impl Shared {
         }
         for group in broker.members.keys().cloned().collect::<Vec<_>>() {
             if broker.members.get_mut(&group).unwrap().remove(&id).is_some() {
-                broker.notify(&group);
+                broker.handle_leave(&group);
             }
         }
     }
 }
 
 impl Broker {
+    /// Handles a member's leave. A group's subscriptions go with its last member.
+    fn handle_leave(&mut self, group: &str) {
+        if self.members.get(group).is_none_or(BTreeMap::is_empty) {
+            self.subscriptions.remove(group);
+        }
+        self.notify(group);
+    }
+
     /// Notifies the members of a group that its membership has changed.
     pub(crate) fn notify(&self, group: &str) {
         if self.is_quiet {

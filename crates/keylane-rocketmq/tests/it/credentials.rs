@@ -79,6 +79,29 @@ fn a_member_outlives_its_credentials_and_a_failure_to_renew_them() {
 }
 
 #[test]
+fn credentials_that_are_replaced_early_are_renewed_after_a_denial() {
+    let cluster = cluster(1);
+    let token = Arc::new(Mutex::new("first"));
+    let issued = Arc::clone(&token);
+    let access = Access::new().credentials(move || {
+        let expires_at = SystemTime::now() + Duration::from_secs(3_600);
+        Ok(Credentials::new("key", "secret", expires_at).security_token(*issued.lock().unwrap()))
+    });
+    accept_only(&cluster, "first");
+    let consumer = start(&cluster, access);
+    put(&cluster);
+    until("the first message", || consumer.metrics().succeeded == 1);
+
+    // The broker learns of the new token before the issuer does.
+    accept_only(&cluster, "second");
+    until("a denial", || consumer.health().to_string().contains("access denied"));
+    *token.lock().unwrap() = "second";
+    put(&cluster);
+    until("it has recovered", || consumer.metrics().succeeded == 2 && consumer.health().is_well());
+    assert!(consumer.stop_gracefully(STOP).unwrap().all_committed());
+}
+
+#[test]
 fn a_member_waits_for_its_first_credentials_and_sends_nothing_unsigned() {
     let cluster = cluster(1);
     let issuer = Issuer::new(Err("no role yet"));

@@ -508,9 +508,9 @@ fn of_many_queues_a_few_are_fetched_at_a_time() {
     }
     cluster.fault("a", 11, 40, What::Ignore);
     let mut member = Member::reading(config(&cluster), &queues);
-    member.until_so("some are pulled", |_| cluster.count("a", 11) >= 16);
+    member.until_so("some are pulled", |_| cluster.count("a", 11) >= 4);
     member.none("an answer", is_fetch);
-    assert_eq!(cluster.count("a", 11), 16);
+    assert_eq!(cluster.count("a", 11), 4);
 }
 
 #[test]

@@ -55,9 +55,49 @@ fn a_reset_that_a_superseded_pull_receives_is_followed() {
 }
 
 #[test]
+fn a_reset_whose_response_is_lost_is_not_overwritten() {
+    for (to, has_committed) in [(1, true), (40, true), (1, false)] {
+        let cluster = cluster(1);
+        rewrite(&cluster, 0, 0..50);
+        on_broker(&cluster, |a| a.offsets.insert(key(), 2));
+        let config = config(&cluster).call_timeout(Duration::from_secs(1));
+        let mut member = Member::join(config.check_every(Duration::from_millis(50)));
+        member.assigned(1);
+        if has_committed {
+            member.source.commit(commit(queue("a", 0), 3, 1));
+            member.commit_result().1.unwrap();
+        }
+        on_broker(&cluster, |a| a.resets.insert(key(), to));
+        cluster.fault("a", 11, 1, What::LoseResponse);
+        member.source.seek(queue("a", 0), SeekTo::Position(at(3)));
+        member.fetch();
+        member.source.commit(commit(queue("a", 0), 9, 2));
+        member.commit_result().1.unwrap_err();
+        assert!(matches!(member.reset(), ResetCause::Moved { to: found } if found.to_i64() == to));
+        assert_eq!(cluster.committed("a", "g", "t", 0), Some(to));
+    }
+}
+
+#[test]
+fn an_offset_that_a_restarted_broker_has_forgotten_is_no_reset() {
+    let (cluster, mut member) = waiting();
+    member.source.commit(commit(queue("a", 0), 3, 1));
+    member.commit_result().1.unwrap();
+    cluster.down("a");
+    member.queue_error();
+    on_broker(&cluster, |a| a.offsets.insert(key(), 1));
+    cluster.up("a");
+    cluster.put("a", "t", 0, Put::new("x"));
+    member.until_so("it is back", |member| member.status() == "working");
+    member.source.commit(commit(queue("a", 0), 5, 2));
+    member.commit_result().1.unwrap();
+    assert_eq!(cluster.committed("a", "g", "t", 0), Some(5));
+}
+
+#[test]
 fn the_last_commit_of_a_revoked_queue_does_not_undo_a_reset() {
     let (cluster, mut member) = waiting();
-    let mut next = Member::join(config(&cluster).client_id("a"));
+    let mut next = Member::join(config(&cluster).client_id("+first"));
     next.assigned(1);
     member.revoking();
     reset_under_traffic(&cluster, 3);

@@ -13,6 +13,7 @@ use crate::member::{Member, config, on_broker, queue, unsubscribed};
 
 mod costs;
 mod faults;
+mod links;
 
 const PULL: i32 = 11;
 /// The engine's default fetch limits.

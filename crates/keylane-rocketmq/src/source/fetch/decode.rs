@@ -67,6 +67,8 @@ pub(crate) struct Found {
     /// Whether a filter selected the messages. If so, the position cannot be derived from the
     /// number of messages.
     pub(crate) is_filtered: bool,
+    /// Whether the response shows traffic that is too heavy for a long poll.
+    pub(crate) is_heavy: bool,
 }
 
 impl Found {
@@ -82,6 +84,7 @@ impl Found {
             reach: position,
             response_bytes: 0,
             is_filtered: true,
+            is_heavy: false,
         }
     }
 }
@@ -192,6 +195,7 @@ impl Decoder {
             reach: asked,
             response_bytes: frame.body.len(),
             is_filtered: self.is_filtered(),
+            is_heavy: false,
         };
         let fallback_key = self.key.fallback(queue);
         for message in stored {

@@ -22,6 +22,7 @@ impl Member {
             return;
         }
         self.fetcher.ends_due = now + POLL_EVERY;
+        self.check_stalls(now);
         let is_stale = |heard: Option<Instant>| heard.is_none_or(|at| now >= at + POLL_EVERY);
         for known in self
             .queues

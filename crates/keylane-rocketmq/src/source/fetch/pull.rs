@@ -14,22 +14,24 @@
 //!
 //! A proxy discards responses that queue up behind a large one. Through a proxy, each pull of a
 //! backlog therefore gets its own connection, and a long poll on the shared connection requests
-//! only a few bytes.
+//! one message. Brokers ignore a request's byte limit.
 //!
 //! Without a proxy, all pipelined pulls share a second connection to the broker, so that commits,
-//! locks and live messages do not wait behind their responses.
+//! locks and live messages do not wait behind their responses. On a slow link, all pulls of
+//! backlogs do.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::Sender;
 use keylane_source::{EndOffset, Position, QueueId};
 
+use super::budget::{Permit, Transfer};
 use super::decode::{Decoder, Found, Gaps, Pulled, reset_to};
 use super::first_offsets::FirstOffsets;
 use super::reader::PullPlan;
 use crate::Error;
-use crate::client::{Connection, Reply, WeakClient};
+use crate::client::{Connection, Reply, Timeout, WeakClient};
 use crate::source::Member;
 use crate::source::inbox::Incoming;
 use crate::wire::Frame;
@@ -40,46 +42,49 @@ use crate::wire::request::{self, Request};
 
 /// Brokers expire long polls at this interval, so one may last this much longer than requested.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
-/// The byte limit of a long poll through a proxy. The response still has at least one message, and
-/// further messages are read as a backlog.
-const PROXY_POLL_BYTES: usize = 2_048;
+/// A response with several messages and at least this size shows heavy traffic. Long polls are
+/// outside the budget, so this limits what each queue keeps on the shared connection.
+const HEAVY_BYTES: usize = 16 * 1024;
 /// A reset check uses the shared connection to a proxy if this many exclusive connections to that
-/// proxy are already in use. The connections of pipelined pulls are not counted.
+/// proxy are already in use. The connections of backlog pulls are not counted.
 const PROXY_CHECKS_MAX: usize = 64;
 /// Part of the error text from a broker that does not have `enablePropertyFilter` set.
 const SQL_DISABLED: &str = "does not support consumer to filter";
 
 impl Member {
-    pub(crate) fn send_pull(&mut self, queue: QueueId, plan: PullPlan, now: Instant) {
-        let Some(decoder) = self.fetcher.decoders.get(queue.topic()).cloned() else { return };
-        let Some(subscription) = self.subscriptions.get(queue.topic()) else { return };
-        let address = match self.master_of(queue) {
-            Ok(address) => address,
-            Err(error) => return drop(self.outbox.send(outcome(queue, plan, now, Err(error)))),
+    /// Sends a pull. `permit` is its share of the budget, unless it is a long poll or a check.
+    pub(crate) fn send_pull(
+        &mut self,
+        queue: QueueId,
+        plan: PullPlan,
+        permit: Option<Permit>,
+        now: Instant,
+    ) {
+        let decoder = self.fetcher.decoders.get(queue.topic()).cloned();
+        let subscribed = decoder.zip(self.subscriptions.get(queue.topic()));
+        let subscribed = subscribed.ok_or_else(|| Error::unreachable("no subscription"));
+        let (address, (decoder, subscription)) = match (self.master_of(queue), subscribed) {
+            (Ok(address), Ok(subscribed)) => (address, subscribed),
+            (Err(error), _) | (_, Err(error)) => {
+                let spent = permit.map(|permit| (permit, Transfer::None));
+                return drop(self.outbox.send(outcome(queue, plan, now, spent, Err(error))));
+            }
         };
-        let window_max = plan.window.and_then(|pull| pull.messages_max).unwrap_or(usize::MAX);
-        let messages_max =
-            if plan.is_check { 1 } else { self.config.pull_messages.min(window_max) };
-        let bytes_max = self.fetcher.limits.bytes.clamp(1, self.config.pull_bytes);
         let is_proxy = self.group.is_proxy(&address);
+        let connection = match is_proxy {
+            true => self.proxy_connection(queue, plan, &address),
+            false if plan.window.is_some() => Connection::Bulk,
+            false if permit.is_some() && self.fetcher.is_slow(queue, now) => Connection::Bulk,
+            false => Connection::Shared,
+        };
+        let messages_max = match plan.window.and_then(|pull| pull.messages_max) {
+            _ if plan.is_check || (is_proxy && connection == Connection::Shared) => 1,
+            window_max => self.config.pull_messages.min(window_max.unwrap_or(usize::MAX)),
+        };
+        let bytes_max = self.fetcher.limits.bytes.clamp(1, self.config.pull_bytes);
         // Skip the access check behind a proxy. The check relies on a pull with the group's
         // registered filter, but a proxy adds an inline filter to every pull.
         let plan = PullPlan { verifies_access: plan.verifies_access && !is_proxy, ..plan };
-        // A reset check of a queue with a backlog returns a whole message, which may be large.
-        let checks_backlog = || {
-            plan.is_check
-                && self.queues.get(&queue).is_some_and(|known| known.has_backlog())
-                && self.client.exclusive_requests(&address)
-                    < PROXY_CHECKS_MAX + self.fetcher.window_pulls
-        };
-        let (connection, bytes_requested) = match is_proxy {
-            true if plan.may_return_backlog || checks_backlog() => {
-                (Connection::Exclusive, bytes_max)
-            }
-            true => (Connection::Shared, bytes_max.min(PROXY_POLL_BYTES)),
-            false if plan.window.is_some() => (Connection::Bulk, bytes_max),
-            false => (Connection::Shared, bytes_max),
-        };
         let exchange = Arc::new(Exchange {
             client: self.client.downgrade(),
             outbox: self.outbox.clone(),
@@ -87,8 +92,11 @@ impl Member {
             group: self.config.group.clone(),
             messages_max: self.fetcher.limits.messages.clamp(1, messages_max),
             bytes_max,
-            bytes_requested,
+            // Through a proxy, a long poll would fetch only the first of several messages.
+            heavy_bytes: if is_proxy { 0 } else { HEAVY_BYTES },
             connection,
+            permit,
+            transfer: OnceLock::new(),
             hold: if plan.hold { self.config.hold } else { Duration::ZERO },
             timeout: self.config.call_timeout,
             sent: now,
@@ -120,6 +128,19 @@ impl Member {
             exchange.pull_registered();
         }
     }
+
+    fn proxy_connection(&self, queue: QueueId, plan: PullPlan, address: &str) -> Connection {
+        // A reset check of a queue with a backlog returns a whole message, which may be large.
+        let checks_backlog = plan.is_check
+            && self.queues.get(&queue).is_some_and(|known| known.has_backlog())
+            && self.client.exclusive_requests(address)
+                < PROXY_CHECKS_MAX + self.fetcher.backlog_pulls;
+        if plan.may_return_backlog || checks_backlog {
+            Connection::Exclusive
+        } else {
+            Connection::Shared
+        }
+    }
 }
 
 struct Exchange {
@@ -135,9 +156,13 @@ struct Exchange {
     messages_max: usize,
     /// The most bytes to decompress at a time.
     bytes_max: usize,
-    bytes_requested: usize,
+    /// The size from which a response with several messages shows heavy traffic.
+    heavy_bytes: usize,
     /// The connection for the pull itself. Filter and access checks use the shared connection.
     connection: Connection,
+    permit: Option<Permit>,
+    /// The measurement of the first request for messages.
+    transfer: OnceLock<Transfer>,
     hold: Duration,
     timeout: Duration,
     sent: Instant,
@@ -161,7 +186,7 @@ impl Exchange {
             };
             this.finish(Err(error));
         });
-        self.call(request::check_filter(&self.group, &self.subscription), Duration::ZERO, reply);
+        self.call(request::check_filter(&self.group, &self.subscription), reply);
     }
 
     /// Pulls with the group's registered filter. If the response has a gap between two messages,
@@ -173,7 +198,7 @@ impl Exchange {
             Err(_) if rejects_registered_filter(&frame) => this.pull_inline(),
             result => this.finish(result),
         });
-        self.call_on(self.connection, request::pull(self.pull()), self.hold, reply);
+        self.request_messages(self.pull(), reply);
     }
 
     fn pull_inline(self: &Arc<Self>) {
@@ -182,7 +207,7 @@ impl Exchange {
             result => this.finish(result),
         });
         let pull = request::Pull { inline: Some(&self.subscription), ..self.pull() };
-        self.call_on(self.connection, request::pull(pull), self.hold, reply);
+        self.request_messages(pull, reply);
     }
 
     fn verify_access(self: &Arc<Self>, found: Found) {
@@ -199,7 +224,7 @@ impl Exchange {
             });
         });
         let pull = request::Pull { from, messages_max: 1, hold_ms: 0, ..self.pull() };
-        self.call(request::pull(pull), Duration::ZERO, reply);
+        self.call(request::pull(pull), reply);
     }
 
     fn pull(&self) -> request::Pull<'_> {
@@ -208,19 +233,31 @@ impl Exchange {
             queue: self.queue,
             from: self.plan.from,
             messages_max: self.messages_max,
-            bytes_max: self.bytes_requested,
+            bytes_max: self.bytes_max,
             hold_ms: u64::try_from(self.hold.as_millis()).unwrap_or(u64::MAX),
             inline: None,
         }
     }
 
-    fn call(&self, request: Request, hold: Duration, reply: Reply) {
-        self.call_on(Connection::Shared, request, hold, reply);
+    fn call(&self, request: Request, reply: Reply) {
+        let timeout = Timeout::of_transfer(Duration::ZERO, self.timeout);
+        self.client.call_on(Connection::Shared, &self.address, request, timeout, reply);
     }
 
-    fn call_on(&self, connection: Connection, request: Request, hold: Duration, reply: Reply) {
-        let held = if hold.is_zero() { hold } else { hold + EXPIRY_INTERVAL };
-        self.client.call_on(connection, &self.address, request, held + self.timeout, reply);
+    /// Sends the pull itself, and measures it here, where no delay of the source thread counts.
+    fn request_messages(self: &Arc<Self>, pull: request::Pull<'_>, reply: Reply) {
+        let held = if self.hold.is_zero() { self.hold } else { self.hold + EXPIRY_INTERVAL };
+        let timeout = Timeout::of_transfer(held, self.timeout);
+        let this = Arc::clone(self);
+        let sent = Instant::now();
+        let reply = Reply::new(move |response| {
+            this.transfer.get_or_init(|| match &response {
+                Ok(frame) => Transfer::Received { bytes: frame.body.len(), took: sent.elapsed() },
+                Err(_) => Transfer::Failed,
+            });
+            reply.complete(response);
+        });
+        self.client.call_on(self.connection, &self.address, request::pull(pull), timeout, reply);
     }
 
     /// Returns a callback that passes the response to `next`, or ends the pull if the request fails
@@ -242,8 +279,12 @@ impl Exchange {
         if self.plan.window.is_some() {
             result =
                 result.map(|pulled| self.decoder.as_page(pulled, self.plan.from, self.plan.gaps));
+        } else if let Ok(Pulled::Found(found)) = &mut result {
+            found.is_heavy = found.messages.len() > 1 && found.response_bytes >= self.heavy_bytes;
         }
-        let _ = self.outbox.send(outcome(self.queue, self.plan, self.sent, result));
+        let transfer = self.transfer.get().copied().unwrap_or(Transfer::None);
+        let spent = self.permit.map(|permit| (permit, transfer));
+        let _ = self.outbox.send(outcome(self.queue, self.plan, self.sent, spent, result));
     }
 }
 
@@ -251,14 +292,15 @@ fn outcome(
     queue: QueueId,
     plan: PullPlan,
     sent: Instant,
+    spent: Option<(Permit, Transfer)>,
     answer: Result<Pulled, Error>,
 ) -> Incoming {
-    let PullPlan { generation, may_return_backlog, from: asked, .. } = plan;
+    let PullPlan { generation, from: asked, .. } = plan;
     if let Some(pull) = plan.window {
-        return Incoming::WindowPulled { queue, generation, pull, answer };
+        return Incoming::WindowPulled { queue, generation, pull, spent, answer };
     }
     match plan.is_check {
-        false => Incoming::Pulled { queue, generation, sent, may_return_backlog, answer },
+        false => Incoming::Pulled { queue, generation, sent, spent, answer },
         true => Incoming::Checked { queue, generation, asked, answer },
     }
 }

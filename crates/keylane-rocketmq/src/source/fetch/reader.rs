@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use keylane_source::{EndOffset, Fetch, FetchLimits, Message, Position, QueueId, SourceEvent};
 
+use super::budget::Line;
 use super::decode::{Found, Gaps, MasterId, Pulled};
 use super::window::{Cursor, PullId, Size, Window, WindowPull};
 use crate::Error;
@@ -20,6 +21,8 @@ use crate::wire::Frame;
 /// How often the group's read permission is verified while a backlog is being read. This applies
 /// only to pulls that carry their own filter.
 const VERIFY_EVERY: Duration = Duration::from_secs(1);
+/// A queue with at most this many unread offsets counts as live. They fill four default responses.
+const LIVE_LAG_MAX: u64 = 128;
 
 #[derive(Debug)]
 pub(crate) struct Reader {
@@ -47,6 +50,9 @@ pub(crate) struct Reader {
     /// Whether no pull has succeeded yet. The first pull is not a long poll, so that the queue's
     /// end is known at once.
     is_first_pull: bool,
+    /// Whether the last response showed heavy traffic. The next one is then likely to be large too,
+    /// so the queue is pulled like a backlog even at its end.
+    is_heavy: bool,
     retry: Backoff,
     check: Check,
 }
@@ -61,6 +67,8 @@ struct Check {
     /// When to decide again whether a check is due.
     at: Option<Instant>,
     in_flight: bool,
+    /// The end of the queue in the last check's response.
+    end: Option<Position>,
 }
 
 /// A pull to be sent.
@@ -73,7 +81,8 @@ pub(crate) struct PullPlan {
     pub(crate) generation: Generation,
     /// Whether the pull only checks for an offset reset.
     pub(crate) is_check: bool,
-    /// Whether the pull may return a backlog: the queue has unread messages, or its end is unknown.
+    /// Whether the pull may return a backlog: the queue has unread messages or heavy traffic, or
+    /// its end is unknown.
     pub(crate) may_return_backlog: bool,
     /// Whether to verify the group's read permission before delivering the messages. Brokers do not
     /// enforce a read ban on a pull that carries its own filter.
@@ -98,6 +107,7 @@ impl Reader {
             has_pending_event: false,
             pulling: false,
             is_first_pull: true,
+            is_heavy: false,
             retry: Backoff::default(),
             check: Check::default(),
         }
@@ -146,7 +156,7 @@ impl Reader {
         if !self.wants_pull(now) {
             return None;
         }
-        let may_return_backlog = self.has_more();
+        let may_return_backlog = self.expects_backlog();
         let verifies_access = self.rest.is_none() && !(may_return_backlog && self.is_verified(now));
         if verifies_access {
             self.verified_at = Some(now);
@@ -155,7 +165,8 @@ impl Reader {
         self.retry.take_due(now);
         Some(PullPlan {
             from: self.next,
-            hold: !self.is_first_pull,
+            // A pull that the broker holds must not keep its share of the budget meanwhile.
+            hold: !self.is_first_pull && (self.has_more() || !self.is_heavy),
             gaps: self.gaps,
             generation,
             is_check: false,
@@ -299,6 +310,7 @@ impl Reader {
         &mut self,
         generation: Generation,
         every: Duration,
+        is_paused: bool,
         now: Instant,
     ) -> (Option<PullPlan>, Option<Instant>) {
         if self.check.at.is_some_and(|at| now < at) {
@@ -307,7 +319,9 @@ impl Reader {
         let due = *self.check.last_success_at.get_or_insert(now) + every;
         let again_at = if now < due { due } else { now + every };
         self.check.at = Some(again_at);
-        if now < due || self.check.in_flight {
+        // The next pull of a backlog reports a reset itself. On a narrow link, checks of all the
+        // waiting queues would compete with those pulls.
+        if now < due || self.check.in_flight || (self.expects_backlog() && !is_paused) {
             return (None, Some(again_at));
         }
         self.check.in_flight = true;
@@ -329,6 +343,17 @@ impl Reader {
     pub(crate) fn end_check(&mut self, heard: Option<Instant>) {
         self.check.in_flight = false;
         self.check.last_success_at = heard.or(self.check.last_success_at);
+    }
+
+    pub(crate) fn record_checked_end(&mut self, end: Position) {
+        self.check.end = Some(end);
+    }
+
+    /// Returns the delivered position, if a pull or a check has seen offsets after it.
+    pub(crate) fn lags_from(&self) -> Option<Position> {
+        let delivered = self.delivered_position.unwrap_or(self.next);
+        let is_checked_ahead = self.check.end.is_some_and(|end| delivered < end);
+        (self.has_more() || delivered < self.next || is_checked_ahead).then_some(delivered)
     }
 
     /// Takes one fetch from the buffer.
@@ -361,6 +386,18 @@ impl Reader {
         }
     }
 
+    /// Returns whether the next pull needs a share of the broker's budget.
+    pub(crate) fn expects_backlog(&self) -> bool {
+        self.is_heavy || self.has_more()
+    }
+
+    pub(crate) fn line(&self) -> Line {
+        match self.end {
+            EndOffset::At(end) if self.next.distance_to(end) > LIVE_LAG_MAX => Line::Lagging,
+            _ => Line::Live,
+        }
+    }
+
     pub(crate) fn found(&mut self, found: Found) {
         let same = self.next == found.position && found.messages.is_empty();
         self.has_pending_event |= !same || self.end != found.end;
@@ -370,6 +407,7 @@ impl Reader {
         self.end = found.end;
         self.gaps = found.gaps;
         self.rest = found.rest;
+        self.is_heavy = found.is_heavy;
         if self.waiting.is_empty() {
             self.waiting = found.messages.into();
         } else {
@@ -379,16 +417,17 @@ impl Reader {
     }
 
     /// Records a response without messages. Returns whether to pull again at once, because the
-    /// position has moved or this was the first response.
+    /// position has moved or this was no long poll.
     pub(crate) fn record_empty_response(&mut self, position: Position, end: EndOffset) -> bool {
         let moved = self.next != position;
         self.has_pending_event = moved || self.end != end;
         self.next = position;
         self.reach = position;
         self.end = end;
-        let first = self.is_first_pull;
+        let was_long_poll = !self.is_first_pull && !self.is_heavy;
+        self.is_heavy = false;
         self.succeeded();
-        moved || first
+        moved || !was_long_poll
     }
 
     fn succeeded(&mut self) {

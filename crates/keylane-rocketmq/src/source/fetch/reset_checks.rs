@@ -4,7 +4,8 @@
 //! with another filter or offset would return no message, but would distort the group's lag
 //! metrics, which the broker computes from the pull's filter and offset. A lookup of the group's
 //! offset also shows a pending reset, so a check starts with that lookup. A queue with a backlog is
-//! then pulled only if the offset is unexpected, or if `PULL_EVERY` has passed.
+//! then pulled only if the offset is unexpected, or if `PULL_EVERY` has passed and the link is not
+//! slow.
 
 use std::cmp::Reverse;
 use std::time::{Duration, Instant};
@@ -34,11 +35,11 @@ pub(crate) struct Lookup {
 impl Member {
     pub(crate) fn start_check(&mut self, queue: QueueId, plan: PullPlan, now: Instant) {
         let avoids_pull = self.queues.get(&queue).is_some_and(|known| {
-            known.has_backlog()
-                && known.last_pull_success_at().is_some_and(|at| now < at + PULL_EVERY)
+            let is_recent = known.last_pull_success_at().is_some_and(|at| now < at + PULL_EVERY);
+            known.has_backlog() && (is_recent || self.fetcher.is_slow(queue, now))
         });
         let Some(address) = self.group.master_of(queue).filter(|_| avoids_pull) else {
-            return self.send_pull(queue, plan, now);
+            return self.send_pull(queue, plan, None, now);
         };
         let (request, outbox) =
             (request::query_offset(&self.config.group, queue), self.outbox.clone());
@@ -55,7 +56,7 @@ impl Member {
             self.offsets.is_committing(queue) || known.advanced_at >= Some(sent);
         let is_expected = stored.is_ok_and(|it| it == known.committed || has_crossed_commit);
         if known.end_check(plan.generation).is_some() && !is_expected && !self.closing {
-            self.send_pull(queue, plan, now);
+            self.send_pull(queue, plan, None, now);
         }
     }
 
@@ -78,7 +79,7 @@ impl Member {
         answer: Result<Pulled, Error>,
         now: Instant,
     ) {
-        self.note_reachability(queue, answer.as_ref().err(), now);
+        self.record_pull_result(queue, &answer, now);
         match answer {
             Ok(Pulled::Reset { to }) => return self.follow_reset(queue, to),
             Ok(Pulled::Found(Found { end, .. }) | Pulled::Nothing { end, .. }) => {

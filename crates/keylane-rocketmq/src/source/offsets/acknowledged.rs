@@ -6,10 +6,13 @@
 //! commit must not undo an operator's reset. It is therefore compared with the stored offset first,
 //! and sent only if the broker may have lost it.
 //!
+//! A broker reports a reset to one pull only. After a pull without a response, the queue's next
+//! commit is therefore compared too.
+//!
 //! A commit that has timed out may still be applied after a newer one. The older offset that the
 //! late commit leaves at the broker does not count as a reset either.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use keylane_source::{Commit, Position, QueueId, Watermark};
@@ -26,11 +29,15 @@ pub(crate) struct Acknowledged {
     last: HashMap<QueueId, Last>,
     /// The offsets of recent commits that failed, the oldest first.
     failed: HashMap<QueueId, VecDeque<(Position, Instant)>>,
+    /// The queues whose reset may have been reported in a response that was lost.
+    suspects: HashSet<QueueId>,
 }
 
 #[derive(Debug)]
 struct Last {
     watermark: Watermark,
+    /// Whether this member committed the watermark, and did not only look it up.
+    is_commit: bool,
     /// Whether the broker may have restarted or changed its master since this commit.
     is_unconfirmed: bool,
 }
@@ -38,20 +45,48 @@ struct Last {
 /// How the broker's stored offset relates to the commit that it last acknowledged.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Found {
+    /// The commit is stored already.
     Same,
+    /// The offset is as this member left it, so the new commit can be sent.
+    Expected,
     Forgotten,
     /// An operator has moved the group's offset here.
     Moved(Position),
 }
 
 impl Acknowledged {
+    pub(crate) fn suspect_reset(&mut self, queue: QueueId) {
+        self.suspects.insert(queue);
+    }
+
+    /// Records that a lookup has shown what became of the queue's offset.
+    pub(crate) fn clear_suspicion(&mut self, queue: QueueId) {
+        self.suspects.remove(&queue);
+    }
+
+    /// Returns whether the stored offset must be [compared](Self::compare) before this commit.
+    pub(crate) fn needs_comparison(&self, commit: &Commit) -> bool {
+        self.suspects.contains(&commit.queue) || self.repeats(commit)
+    }
+
     /// Returns whether the commit has the same watermark as the last acknowledged one.
-    pub(crate) fn repeats(&self, commit: &Commit) -> bool {
-        self.last.get(&commit.queue).is_some_and(|last| last.watermark == commit.watermark)
+    fn repeats(&self, commit: &Commit) -> bool {
+        self.last
+            .get(&commit.queue)
+            .is_some_and(|last| last.is_commit && last.watermark == commit.watermark)
+    }
+
+    /// Records the offset that a lookup has found, so that a reset before the first commit is
+    /// noticed too.
+    pub(crate) fn looked_up(&mut self, queue: QueueId, offset: Position) {
+        if self.last.get(&queue).is_none_or(|last| last.watermark != offset.into()) {
+            let last = Last { watermark: offset.into(), is_commit: false, is_unconfirmed: false };
+            self.last.insert(queue, last);
+        }
     }
 
     pub(crate) fn stored(&mut self, commit: &Commit) {
-        let last = Last { watermark: commit.watermark, is_unconfirmed: false };
+        let last = Last { watermark: commit.watermark, is_commit: true, is_unconfirmed: false };
         self.last.insert(commit.queue, last);
     }
 
@@ -59,6 +94,7 @@ impl Acknowledged {
     pub(crate) fn forget(&mut self, queue: QueueId) {
         self.last.remove(&queue);
         self.failed.remove(&queue);
+        self.suspects.remove(&queue);
     }
 
     /// Records a commit that was sent but not acknowledged, and so may take effect later.
@@ -75,16 +111,22 @@ impl Acknowledged {
         self.last.values_mut().for_each(|last| last.is_unconfirmed = true);
     }
 
-    /// Classifies the offset that the broker has stored, before `commit` is repeated.
+    /// Classifies the offset that the broker has stored, before `commit` is sent.
     pub(crate) fn compare(&self, commit: &Commit, found: Option<Position>, now: Instant) -> Found {
         let wanted = Position::from(commit.watermark);
-        let doubted = self.last.get(&commit.queue).is_none_or(|last| last.is_unconfirmed);
+        let last = self.last.get(&commit.queue);
+        let doubted = last.is_none_or(|last| last.is_unconfirmed);
+        let last = last.map(|last| Position::from(last.watermark));
         let is_own = |found| {
             let mut failed = self.failed.get(&commit.queue).into_iter().flatten();
             failed.any(|(offset, at)| *offset == found && now < *at + FAILED_LASTS)
         };
         match found {
             Some(found) if found == wanted => Found::Same,
+            _ if found == last => Found::Expected,
+            // A failed commit may have stored an offset in between. A reset to one changes nothing,
+            // because the messages up to the new commit are finished.
+            Some(found) if last < Some(found) && found < wanted => Found::Expected,
             // The offset is from one of this member's failed commits. It may be as high as
             // `wanted + 1`: the handover can first commit a watermark exactly, and later commit the
             // same watermark minus one.
@@ -140,6 +182,30 @@ mod tests {
         assert_eq!(acknowledged.compare(&commit(5), Some(at(6)), now), Found::Moved(at(6)));
         acknowledged.failed(&commit(6), now);
         assert_eq!(acknowledged.compare(&commit(5), Some(at(6)), now), Found::Forgotten);
+    }
+
+    #[test]
+    fn a_new_commit_is_compared_once_after_a_lost_pull() {
+        let mut acknowledged = Acknowledged::default();
+        acknowledged.looked_up(commit(5).queue, at(5));
+        assert!(!acknowledged.needs_comparison(&commit(5)));
+        acknowledged.suspect_reset(commit(9).queue);
+        assert!(acknowledged.needs_comparison(&commit(9)));
+        acknowledged.clear_suspicion(commit(9).queue);
+        assert!(!acknowledged.needs_comparison(&commit(9)));
+
+        let compare = |known: &Acknowledged, found| {
+            known.compare(&commit(9), Some(at(found)), Instant::now())
+        };
+        assert_eq!(
+            [5, 7].map(|found| compare(&acknowledged, found)),
+            [const { Found::Expected }; 2]
+        );
+        assert_eq!(compare(&acknowledged, 2), Found::Moved(at(2)));
+        assert_eq!(compare(&acknowledged, 20), Found::Moved(at(20)));
+        acknowledged.mark_unconfirmed();
+        assert_eq!(compare(&acknowledged, 2), Found::Forgotten);
+        assert_eq!(compare(&acknowledged, 20), Found::Moved(at(20)));
     }
 
     #[test]

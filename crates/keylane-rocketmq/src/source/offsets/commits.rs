@@ -5,8 +5,8 @@
 //! 2. A commit that raced with the reset may have undone it, so the reset's offset is stored again.
 //!    If the commit is still in flight, that happens before its result is reported, and so before
 //!    the next commit.
-//! 3. A commit that repeats an acknowledged one is first compared with the stored offset
-//!    (`acknowledged`).
+//! 3. A commit that repeats an acknowledged one, or follows a pull without a response, is first
+//!    compared with the stored offset (`acknowledged`).
 
 use std::time::Instant;
 
@@ -40,7 +40,7 @@ impl Member {
             return self.events.push_back(SourceEvent::CommitResult { commit, result });
         }
         *self.offsets.committing.entry(commit.queue).or_default() += 1;
-        if self.offsets.acknowledged.repeats(&commit) {
+        if self.offsets.acknowledged.needs_comparison(&commit) {
             self.request_read_back(commit);
         } else {
             self.store(commit);
@@ -72,7 +72,7 @@ impl Member {
     }
 
     /// Handles the result of looking up the broker's stored offset. That lookup either verifies a
-    /// topic's first commit, or precedes a repeated commit.
+    /// topic's first commit, or precedes a commit that could undo a reset.
     pub(crate) fn handle_read_back(
         &mut self,
         commit: Commit,
@@ -103,6 +103,7 @@ impl Member {
             Ok(found) => self.offsets.acknowledged.compare(&commit, found, Instant::now()),
             Err(error) => return self.report_commit(commit, Err(error.into())),
         };
+        self.offsets.acknowledged.clear_suspicion(commit.queue);
         let generation = self.next_generation();
         let queue = self.queues.get_mut(&commit.queue);
         match (found, queue) {
@@ -111,14 +112,16 @@ impl Member {
                 let error = refused(&commit, "no longer assigned to this member");
                 self.report_commit(commit, Err(error));
             }
-            (Found::Forgotten, Some(queue)) => match queue.moved_to() {
+            (found @ (Found::Expected | Found::Forgotten), Some(queue)) => match queue.moved_to() {
                 Some(to) => {
                     let error = moved(&commit, to);
                     self.report_commit(commit, Err(error));
                 }
                 None => {
-                    let Commit { queue, watermark, .. } = commit;
-                    log::warn!("{queue}: the broker has lost the commit at {watermark}");
+                    if found == Found::Forgotten {
+                        let lost = queue.committed.unwrap_or(commit.watermark.into());
+                        log::warn!("{}: the broker has lost the commit at {lost}", commit.queue);
+                    }
                     self.store(commit);
                 }
             },

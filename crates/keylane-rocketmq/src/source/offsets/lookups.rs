@@ -48,9 +48,14 @@ impl Member {
         };
         let Some(known) = self.queues.get_mut(&queue) else { return };
         known.committed = position.or(known.committed);
-        self.events.extend(match look_up {
+        let event = match look_up {
             LookUp::First(generation) => known.assigned(generation, committed),
             LookUp::Again(generation) => known.looked_up(generation, committed),
-        });
+        };
+        let Some(event) = event else { return };
+        if let Some(position) = position {
+            self.offsets.acknowledged.looked_up(queue, position);
+        }
+        self.events.push_back(event);
     }
 }

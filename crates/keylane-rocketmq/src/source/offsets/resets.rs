@@ -11,6 +11,7 @@ impl Member {
     pub(crate) fn reset(&mut self, event: SourceEvent) {
         if let SourceEvent::Reset { queue, cause: ResetCause::Moved { to } } = &event {
             self.offsets.acknowledged.forget(*queue);
+            self.offsets.acknowledged.looked_up(*queue, *to);
             if self.offsets.committing.contains_key(queue) {
                 self.offsets.raced_resets.insert(*queue, *to);
             } else {
@@ -39,7 +40,7 @@ impl Member {
         self.offsets_moved(vec![(id, to)]);
     }
 
-    /// Follows resets of these queues' offsets. Brokers before 5.0 only notify the members, which
+    /// Follows resets of these queues' offsets. Brokers before 5.2 only notify the members, which
     /// must store the new offsets themselves.
     pub(crate) fn offsets_moved(&mut self, offsets: Vec<(QueueId, Position)>) {
         for (id, to) in offsets {

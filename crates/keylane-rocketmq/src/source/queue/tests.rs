@@ -34,6 +34,7 @@ fn messages(range: std::ops::Range<u64>) -> Result<Pulled, Error> {
         reach: at(range.end),
         response_bytes: 1_000,
         is_filtered: false,
+        is_heavy: false,
     }))
 }
 
@@ -285,12 +286,34 @@ fn a_queue_without_news_is_checked_at_intervals() {
 }
 
 #[test]
+fn a_queue_lags_while_it_is_unpaused_and_has_undelivered_offsets() {
+    let (now, every) = (Instant::now(), Duration::from_millis(100));
+    let mut queue = reading(5);
+    let pull = queue.plan_pull(now).unwrap();
+    let end = |end| Ok(Pulled::Nothing { position: at(5), end: EndOffset::At(at(end)) });
+    queue.pulled(pull.generation, end(5), LONG, now);
+    assert_eq!(queue.lags_from(), None);
+    // The long poll never returns, and only a check sees the new messages.
+    queue.next_event(FetchLimits { messages: 1, bytes: 1 });
+    queue.plan_pull(now).unwrap();
+    let check = queue.plan_check(every, now + every).0.unwrap();
+    queue.checked(check.generation, check.from, end(8), now);
+    assert_eq!(queue.lags_from(), Some(at(5)));
+    queue.pause(now);
+    assert_eq!(queue.lags_from(), None);
+}
+
+#[test]
 fn a_check_sees_that_the_offset_was_moved_and_nothing_else() {
     let (now, every) = (Instant::now(), Duration::from_millis(100));
     let trimmed = || Ok(Pulled::OutOfRange { begin: at(7), end: at(10) });
     let check = |queue: &mut Queue| {
         assert!(queue.plan_check(every, now).0.is_none());
-        queue.plan_check(every, now + every).0.unwrap()
+        assert!(queue.plan_check(every, now + every).0.is_none(), "its next pull will check");
+        queue.pause(now);
+        let plan = queue.plan_check(every, now + 2 * every).0.unwrap();
+        queue.resume(now);
+        plan
     };
     let cause = |event| match event {
         Some(SourceEvent::Reset { cause, .. }) => cause,

@@ -74,6 +74,11 @@ impl Frame {
 
     /// Writes the frame, and ignores a closed connection.
     pub(crate) fn write(&self, opaque: i32, flag: i32, output: &Mutex<TcpStream>) {
+        let frame = self.encode(opaque, flag);
+        let _ = output.lock().unwrap().write_all(&frame);
+    }
+
+    pub(crate) fn encode(&self, opaque: i32, flag: i32) -> Vec<u8> {
         let header = json!({
             "code": self.code, "flag": flag, "language": "JAVA", "opaque": opaque, "version": 479,
             "serializeTypeCurrentRPC": "JSON", "extFields": self.fields,
@@ -86,6 +91,6 @@ impl Frame {
         frame.extend(u32::try_from(header.len()).unwrap().to_be_bytes());
         frame.extend(header);
         frame.extend(&self.body);
-        let _ = output.lock().unwrap().write_all(&frame);
+        frame
     }
 }

@@ -48,6 +48,7 @@ impl Shared {
             (Some(broker), _) => self.forward(&broker, connection, request.clone()),
             (None, 105) => name_server(&self.lock(), request),
             (None, 34 | 35 | 38 | 46 | 203) => self.answer(PROXY, connection, request)?,
+            (None, 11 | 14 | 15 | 29..=31 | 36 | 310 | 320) => return Some(Frame::answer(15)),
             _ => return Some(Frame::answer(3)),
         };
         Some(response.with("MSG_REGION", "").with("TRACE_ON", false))
@@ -55,8 +56,13 @@ impl Shared {
 
     fn forward(&self, broker: &str, connection: u64, mut request: Frame) -> Frame {
         if request.code == 11 && request.number("sysFlag") & 4 == 0 {
-            let Some(filter) = registered_filter(&self.lock(), &request) else {
-                return Frame::answer(25);
+            let filter = registered_filter(&self.lock(), &request);
+            let Some(filter) = filter else {
+                let group = &request.fields["consumerGroup"];
+                return match self.lock().brokers[PROXY].subscriptions.contains_key(group) {
+                    true => Frame::answer(24).with_remark("the consumer's subscription not exist"),
+                    false => Frame::answer(25),
+                };
             };
             let flags = request.number("sysFlag") | 4;
             request = request.with("subscription", filter).with("sysFlag", flags);
@@ -64,6 +70,8 @@ impl Shared {
         self.wait_while_it_hangs(broker);
         let is_up = self.lock().brokers.get(broker).is_some_and(|broker| broker.up);
         let response = is_up.then(|| self.answer(broker, connection, &request)).flatten();
+        // Apache's proxy sends this error under a wrong request id. `Cluster::hangs` gives the
+        // timeout that its clients see instead.
         response.unwrap_or_else(|| Frame::answer(1).with_remark("connect to the broker failed"))
     }
 }

@@ -10,6 +10,9 @@ use super::frame::Frame;
 use super::store::{Log, Put};
 use super::{Broker, PROXY, Shared, State};
 
+/// A pull scans this many offsets, or as many as it requests.
+const SCAN_MIN: i64 = 800;
+
 type Key = (String, String, i32);
 
 impl Shared {
@@ -161,14 +164,11 @@ impl Broker {
         if let Some(to) = reset {
             self.offsets.insert(key.clone(), to);
         }
-        let bytes_max = match self.heeds_bytes {
-            true => usize::try_from(request.number("maxMsgBytes")).unwrap(),
-            false => usize::MAX,
-        };
-        let bytes_max = bytes_max.min(self.transfer.bytes);
+        let bytes_max = self.transfer.bytes;
         let max = usize::try_from(request.number("maxMsgNums")).unwrap();
         let max = max.min(self.transfer.messages);
-        let Some(log) = self.log(&key.1, key.2) else { return Frame::answer(17) };
+        let missing = if self.topics.contains_key(&key.1) { 29 } else { 17 };
+        let Some(log) = self.log(&key.1, key.2) else { return Frame::answer(missing) };
         let asked = request.number("queueOffset");
         let tags = expression.split("||").map(str::trim).filter(|tag| *tag != "*");
         let tags: Vec<&str> = tags.collect();
@@ -188,7 +188,8 @@ impl Broker {
         if asked > log.end() {
             return answer(21, log.end(), log);
         }
-        let (bytes, next) = log.read(&key.1, key.2, asked, (max, bytes_max), &tags);
+        let offsets = asked..asked + request.number("maxMsgNums").max(SCAN_MIN);
+        let (bytes, next) = log.scan(&key.1, key.2, offsets, (max, bytes_max), &tags);
         match (bytes.is_empty(), next == asked) {
             (true, true) => answer(19, asked, log),
             (true, false) => answer(20, next, log),
@@ -214,7 +215,10 @@ impl Broker {
 
     fn offset_of(&mut self, request: &Frame) -> Frame {
         let queue = i32::try_from(request.number("queueId")).unwrap();
-        let Some(log) = self.log(&request.fields["topic"], queue) else { return Frame::answer(17) };
+        // As in Apache's broker, a missing queue counts as empty.
+        let Some(log) = self.log(&request.fields["topic"], queue) else {
+            return Frame::answer(0).with("offset", 0);
+        };
         let offset = match request.code {
             30 => log.end(),
             31 => log.first,
@@ -267,7 +271,7 @@ impl Broker {
         if let Some(members) = self.members.get_mut(group) {
             members.remove(&connection);
         }
-        self.notify(group);
+        self.handle_leave(group);
         Frame::answer(0)
     }
 
@@ -283,7 +287,7 @@ impl Broker {
 
     fn list_subscriptions(&self, request: &Frame) -> Frame {
         let group = &request.fields["consumerGroup"];
-        let table = self.subscriptions.get(group).cloned().unwrap_or_default();
+        let Some(table) = self.subscriptions.get(group) else { return Frame::answer(206) };
         let members = self.members.get(group).into_iter().flat_map(BTreeMap::values);
         let members: Vec<Value> = members.map(|id| json!({"clientId": id})).collect();
         let body = json!({"subscriptionTable": table, "connectionSet": members});
@@ -346,6 +350,9 @@ impl Broker {
     }
 
     fn send_batch(&mut self, request: &Frame) -> Frame {
+        if request.fields["b"].starts_with("%RETRY%") {
+            return Frame::answer(13);
+        }
         let (mut rest, mut puts) = (&request.body[..], Vec::new());
         while !rest.is_empty() {
             let word =
@@ -365,7 +372,9 @@ impl Broker {
     }
 
     fn stored(&mut self, topic: &str, queue: i32, puts: Vec<Put>) -> Frame {
-        let Some(log) = self.log(topic, queue) else { return Frame::answer(17) };
+        // Missing topics are not created, as with `autoCreateTopicEnable=false`.
+        let missing = if self.topics.contains_key(topic) { 29 } else { 17 };
+        let Some(log) = self.log(topic, queue) else { return Frame::answer(missing) };
         let first = log.end();
         puts.into_iter().for_each(|put| {
             log.put(put);

@@ -1,5 +1,7 @@
 //! The messages of one queue, and their encoding in a pull response.
 
+use std::ops::Range;
+
 /// A stored message.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Put {
@@ -64,11 +66,23 @@ impl Log {
         topic: &str,
         queue: i32,
         from: i64,
+        limits: (usize, usize),
+        tags: &[&str],
+    ) -> (Vec<u8>, i64) {
+        self.scan(topic, queue, from..self.end(), limits, tags)
+    }
+
+    /// Like [`Self::read`], but examines only these offsets.
+    pub(crate) fn scan(
+        &self,
+        topic: &str,
+        queue: i32,
+        offsets: Range<i64>,
         (count_max, bytes_max): (usize, usize),
         tags: &[&str],
     ) -> (Vec<u8>, i64) {
-        let (mut bytes, mut next, mut count) = (Vec::new(), from, 0);
-        while next < self.end() && count < count_max {
+        let (mut bytes, mut next, mut count) = (Vec::new(), offsets.start, 0);
+        while next < self.end().min(offsets.end) && count < count_max {
             if let Some(put) = self.get(next) {
                 let tag = put.property("TAGS").unwrap_or("");
                 if tags.is_empty() || tags.iter().any(|wanted| hash(wanted) == hash(tag)) {

@@ -1,22 +1,19 @@
 //! Decides how many pulls a window may have in flight: its *depth*. A state machine without clock
 //! or I/O.
 //!
-//! The depth starts at 1 and grows with each response, so it doubles with each round trip. Four
-//! signals say that more pulls would not help:
+//! The depth starts at 1 and grows with each response, so it doubles with each round trip. The
+//! broker's [budget](crate::source::fetch::budget) limits it if the network or the broker is the
+//! bottleneck. Three other signals show that more pulls would not help:
 //!
 //! | signal | meaning | effect |
 //! | --- | --- | --- |
 //! | the engine pauses the queue | the listener is the bottleneck | depth follows consumption |
-//! | responses slow down | the network or the broker is the bottleneck | depth shrinks |
 //! | many messages are dropped | predictions are wrong | depth 1, until enough messages are delivered |
 //! | a pull fails | the window may be the cause | depth 0, with exponential backoff |
 
 use std::time::{Duration, Instant};
 
 const DEPTH_MAX: usize = 64;
-/// A response counts as delayed by queuing if its round trip exceeds 1.5 times the fastest round
-/// trip, plus this margin.
-const QUEUING_MAX: Duration = Duration::from_millis(40);
 /// The shortest time over which the consumption is measured.
 const PERIOD: Duration = Duration::from_millis(200);
 /// If the engine has not paused the queue for this long, the listener no longer counts as the
@@ -39,8 +36,6 @@ const BACKOFF_DOUBLINGS: u32 = 6;
 #[derive(Debug)]
 pub(super) struct Pacer {
     depth: usize,
-    /// The shortest response time.
-    round_trip: Duration,
     saturation: Option<Saturation>,
     /// A balance that delivered messages raise and dropped messages lower. While it is negative,
     /// only one pull is in flight.
@@ -65,14 +60,7 @@ struct Saturation {
 
 impl Default for Pacer {
     fn default() -> Self {
-        Self {
-            depth: 1,
-            round_trip: Duration::MAX,
-            saturation: None,
-            credit: 0,
-            failures: 0,
-            closed_until: None,
-        }
+        Self { depth: 1, saturation: None, credit: 0, failures: 0, closed_until: None }
     }
 }
 
@@ -83,15 +71,12 @@ impl Pacer {
 
     pub(super) fn record_response(&mut self, sent: Instant, now: Instant) {
         let took = now.saturating_duration_since(sent);
-        self.round_trip = self.round_trip.min(took);
         self.end_saturation(now);
         if let Some(saturation) = &mut self.saturation {
             saturation.busy += took;
         }
         let is_saturated = self.saturation.as_ref().is_some_and(|known| known.is_measured);
-        if took > self.round_trip + self.round_trip / 2 + QUEUING_MAX {
-            self.depth = (self.depth - 1).max(1);
-        } else if !is_saturated && self.credit >= 0 {
+        if !is_saturated && self.credit >= 0 {
             self.depth = (self.depth + 1).min(DEPTH_MAX);
         }
     }

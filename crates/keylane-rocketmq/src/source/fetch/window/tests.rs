@@ -464,16 +464,6 @@ fn a_queue_that_is_briefly_paused_keeps_its_window() {
 }
 
 #[test]
-fn the_window_shrinks_while_responses_queue_up() {
-    let mut world = similar(1_000);
-    for _ in 0..4 {
-        world.round_trip(10 * MS);
-    }
-    let pulls: Vec<usize> = (0..4).map(|_| world.round_trip(100 * MS)).collect();
-    assert_eq!(pulls, [8, 8, 1, 1]);
-}
-
-#[test]
 fn failures_of_the_window_close_it_for_longer_and_longer() {
     let mut world = similar(4_000);
     let start = world.now;

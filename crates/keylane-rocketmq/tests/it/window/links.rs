@@ -1,0 +1,105 @@
+//! Tests backlogs and bursts on a narrow link, and through a proxy with few connections.
+
+use keylane_source::{LockReply, LockTag, Source, SourceEvent};
+
+use super::*;
+use crate::broker::proxy::PROXY;
+
+fn queues(count: u32) -> Vec<QueueId> {
+    (0..count).map(|index| queue("a", index)).collect()
+}
+
+fn sized(bytes: usize, count: usize) -> impl Iterator<Item = Put> {
+    std::iter::repeat_n(Put::new(vec![b'x'; bytes]), count)
+}
+
+/// Reads this many messages, and asserts that no request has failed meanwhile.
+fn read_without_errors(member: &mut Member, count: usize) {
+    member.read(count);
+    let is_error = |event: &&SourceEvent| match event {
+        SourceEvent::QueueError { .. } => true,
+        SourceEvent::Lock { reply, .. } => !matches!(reply, LockReply::Held),
+        _ => false,
+    };
+    assert_eq!(format!("{:?}", member.events.iter().find(is_error)), "None");
+    assert_eq!(member.status(), "working");
+}
+
+#[test]
+fn a_backlog_passes_a_narrow_link_once_and_keeps_its_locks() {
+    for topology in Topology::ALL {
+        // A response takes 0.1 s, so 16 of them would exceed the timeout.
+        let cluster = backlog(topology, 24, sized(8_000, 64));
+        cluster.state().bandwidth = Some(2_500_000);
+        let config = config(&cluster).call_timeout(Duration::from_millis(1_500));
+        let mut member = reading(config, &queues(24));
+        member.until_so("it pulls", |_| cluster.count("a", PULL) > 4);
+        member.source.locks().unwrap().acquire(&queues(24), LockTag(1));
+        read_without_errors(&mut member, 24 * 64);
+        let pulled = on_broker(&cluster, |broker| broker.pulled_bytes);
+        assert!(pulled < 24 * 64 * 8_000 / 10 * 11, "{topology:?}: {pulled} bytes");
+    }
+}
+
+#[test]
+fn a_message_that_takes_longer_than_the_timeout_arrives() {
+    for topology in Topology::ALL {
+        let cluster = backlog(topology, 1, sized(1_000_000, 1));
+        cluster.state().bandwidth = Some(500_000);
+        let config = config(&cluster).call_timeout(Duration::from_secs(1));
+        read_without_errors(&mut reading(config, &queues(1)), 1);
+    }
+}
+
+#[test]
+fn a_batch_for_each_idle_queue_passes_the_proxy() {
+    let cluster = backlog(Topology::Proxied, 24, sized(0, 0));
+    cluster.state().bandwidth = Some(10_000_000);
+    let mut member = reading(config(&cluster).hold(Duration::from_secs(60)), &queues(24));
+    member.until_so("all wait", |_| (0..24).all(|index| cluster.holds_pull("a", index)));
+    let before = cluster.count("a", PULL);
+    on_broker(&cluster, |broker| {
+        for log in broker.topics.get_mut("t").unwrap() {
+            log.messages.extend(sized(2_000, 30).map(Some));
+        }
+    });
+    read_without_errors(&mut member, 24 * 30);
+    // Each queue pulls the rest of its batch, finds no further one, and waits again.
+    member.until_so("all wait again", |_| cluster.count("a", PULL) >= before + 3 * 24);
+    member.none("a fetch", |event| matches!(event, SourceEvent::Fetched(_)));
+    assert_eq!(cluster.count("a", PULL), before + 3 * 24);
+}
+
+#[test]
+fn heavy_live_traffic_is_pulled_within_the_budget() {
+    let cluster = backlog(Topology::Direct, 1, sized(0, 0));
+    let mut member = reading(config(&cluster).hold(Duration::from_secs(60)), &queues(1));
+    member.until_so("it waits", |_| cluster.holds_pull("a", 0));
+    for bytes in [100, 10_000] {
+        cluster.state().seen.clear();
+        on_broker(&cluster, |broker| {
+            broker.topics.get_mut("t").unwrap()[0].messages.extend(sized(bytes, 4).map(Some));
+        });
+        member.read(4);
+        member.until_so("it waits again", |_| cluster.holds_pull("a", 0));
+        assert_eq!(cluster.count("a", PULL), if bytes == 100 { 1 } else { 2 });
+    }
+}
+
+#[test]
+fn pulls_share_the_connections_that_a_proxy_admits_and_leave_some() {
+    let cluster = backlog(Topology::Proxied, 16, numbered(640));
+    cluster.state().brokers.get_mut(PROXY).unwrap().connections_max = Some(8);
+    let mut member = reading(config(&cluster), &queues(16));
+    read_without_errors(&mut member, 16 * 640);
+    member.until_so("connections are left", |_| cluster.open_connections(PROXY).len() <= 5);
+}
+
+#[test]
+fn a_proxy_that_admits_one_connection_is_named_as_the_cause() {
+    let cluster = backlog(Topology::Proxied, 1, numbered(10));
+    cluster.state().brokers.get_mut(PROXY).unwrap().connections_max = Some(1);
+    let mut member = reading(config(&cluster), &queues(1));
+    let (_, error) = member.queue_error();
+    assert!(error.contains("connection limit") && !error.contains("TLS"), "{error}");
+}
