@@ -22,7 +22,7 @@ use crate::client::Route;
 use crate::{Allocation, Config, Error};
 use absent::Absent;
 use broker::Broker;
-use masters::Masters;
+use masters::{Masters, masterless};
 use proxy::Proxy;
 use writable::Writable;
 
@@ -326,7 +326,8 @@ impl Group {
             topic.route_due.schedule_by(now + RETRY_LONGEST);
         }
         if topic.route.as_deref() != Some(&route) {
-            (topic.route, topic.error) = (Some(Arc::new(route)), None);
+            topic.error = if topic.is_retry || topic.allocated { None } else { masterless(&route) };
+            topic.route = Some(Arc::new(route));
             topic.members_due.schedule_by(now);
             self.forget_brokers();
         }

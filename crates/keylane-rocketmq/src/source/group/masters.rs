@@ -18,6 +18,15 @@ struct Master {
     lock_loss: Option<(Instant, Error)>,
 }
 
+/// Returns an error if none of the route's brokers has a master, at which a member could join.
+pub(super) fn masterless(route: &Route) -> Option<Error> {
+    if route.masters().next().is_some() {
+        return None;
+    }
+    let (broker, _) = route.brokers().next()?;
+    Some(Error::unreachable(format!("cannot join the group: broker {broker:?} has no master")))
+}
+
 impl Masters {
     /// Returns the addresses of the masters that have changed.
     pub(super) fn update(&mut self, route: &Route, now: Instant) -> Vec<String> {

@@ -196,3 +196,15 @@ fn brokers_that_no_route_names_are_forgotten() {
     );
     assert!(!group.handle_heartbeat("a:1", Ok(()), now), "an answer that is too late");
 }
+
+#[test]
+fn a_member_that_cannot_join_names_the_broker_without_a_master() {
+    let (mut group, now) = group(false);
+    let json = br#"{"brokerDatas":[{"brokerName":"a","brokerAddrs":{"1":"a:2"}}],
+        "queueDatas":[{"brokerName":"a","readQueueNums":2,"writeQueueNums":2,"perm":4}]}"#;
+    group.handle_route("t", Ok(Some(Route::new("t", from_json(json).unwrap()))), now).unwrap();
+    let error = group.error().map(Error::to_string);
+    assert_eq!(error.as_deref(), Some("cannot join the group: broker \"a\" has no master"));
+    group.handle_route("t", route("t", &["a"]), now).unwrap();
+    assert!(group.error().is_none());
+}
