@@ -115,6 +115,10 @@ impl Config {
     /// (`"a || b"`). An expression that looks like SQL is rejected: see
     /// [`subscribe_sql`](Self::subscribe_sql) and [`subscribe_tags`](Self::subscribe_tags).
     ///
+    /// Tags are case-sensitive, and the group commits past the messages that do not match. The log
+    /// warns about a tag that contains `|` or `,`, and about a filter that skips 1,000 messages
+    /// before its first match.
+    ///
     /// All members of a group must have the same subscriptions. A mismatch is a health problem, but
     /// the members stay ready, so that a deploy can change them.
     #[must_use]
@@ -179,7 +183,7 @@ impl Config {
         self
     }
 
-    /// The member's client id. Default: a generated, unique one.
+    /// The member's client id. Default: a unique one that begins with the host's name.
     ///
     /// An id that is the same after a restart, such as a pod's name, lets a killed member take its
     /// own locks back at once instead of waiting until they expire.

@@ -39,6 +39,14 @@ impl Filter {
                 );
                 return Ok(());
             }
+            Self::Expression(text) if tags(text).any(|tag| tag.contains(['|', ','])) => {
+                log::warn!(
+                    "subscribe: {text:?} for topic {topic:?} has a tag that contains \"|\" or \",\"; \
+                     separate tags with \"||\", or their messages are skipped. If it is one tag, \
+                     use Config::subscribe_tags"
+                );
+                return Ok(());
+            }
             Self::Tags(list) if list.is_empty() || !list.iter().all(is_one_tag) => format!(
                 "subscribe_tags: {list:?} for topic {topic:?}: at least one tag is required, and \
                  none may be empty or \"*\", contain \"||\", or start or end with a space"

@@ -2,9 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use keylane::{Consumer, Outcome, StartFrom, listen};
 use keylane_rocketmq::{Config, RocketMqSource};
+use keylane_testkit::wait::until;
 
 use crate::broker::{Cluster, Put, What};
+use crate::logs;
 use crate::member::{Member, cluster, config, on_broker, queue, unsubscribed};
 
 fn tagged(tag: &str) -> Put {
@@ -19,7 +22,7 @@ fn newcomer(cluster: &Cluster, config: Config) -> Member {
         std::thread::yield_now();
     }
     let before = cluster.state().brokers["a"].members["g"].len();
-    let mut member = Member::join(config.client_id("z"));
+    let mut member = Member::join(config.client_id("~last"));
     member.until_so("it joined", |_| cluster.state().brokers["a"].members["g"].len() > before);
     member
 }
@@ -48,6 +51,48 @@ fn sql_is_not_taken_for_a_tag() {
         ["a || b", "sign in", "cash and carry", "new->paid", "1->2", "region=eu", "v=2", "已支付"]
     {
         source(tags).expect(tags);
+    }
+}
+
+#[test]
+fn a_tag_that_looks_like_a_list_gets_a_warning() {
+    logs::capture();
+    let config = || Config::new(["127.0.0.1:1"], "g");
+    for (topic, config, expected) in [
+        ("list-bar", config().subscribe("list-bar", "paid | refunded"), 1),
+        ("list-comma", config().subscribe("list-comma", "paid,refunded"), 1),
+        ("list-mixed", config().subscribe("list-mixed", "new || paid|refunded || a,b"), 1),
+        ("list-valid", config().subscribe("list-valid", "paid || refunded"), 0),
+        ("list-literal", config().subscribe_tags("list-literal", ["paid,refunded"]), 0),
+    ] {
+        RocketMqSource::new(config).unwrap();
+        assert_eq!(logs::count(&[topic, "separate tags with \"||\""]), expected, "{topic}");
+    }
+}
+
+#[test]
+fn a_filter_that_never_matches_is_reported_once_with_the_reset_command() {
+    logs::capture();
+    // Each case: topic, filter, the start among 3,000 messages, expected warnings.
+    for (topic, filter, start, expected) in [
+        ("unmatched-case", "PAID", StartFrom::Earliest, 1),
+        ("unmatched-rare", "new", StartFrom::Earliest, 0),
+        ("unmatched-late", "PAID", StartFrom::Latest, 0),
+    ] {
+        let cluster = Cluster::start(&["a"]);
+        cluster.topic("a", topic, 1);
+        for number in 0..3_000 {
+            cluster.put("a", topic, 0, tagged(if number == 10 { "new" } else { "paid" }));
+        }
+        let source = RocketMqSource::new(unsubscribed(&cluster).subscribe(topic, filter)).unwrap();
+        let builder = Consumer::builder(source).shards(1).start_from(start);
+        let consumer = builder.start(listen::each(|_, _| Ok(Outcome::Done))).unwrap();
+        until(topic, || cluster.committed("a", "g", topic, 0) == Some(3_000));
+        cluster.put("a", topic, 0, tagged("paid"));
+        until(topic, || cluster.committed("a", "g", topic, 0) == Some(3_001));
+        consumer.stop(Duration::from_secs(20)).unwrap();
+        let texts = [topic, "has matched none of", "mqadmin resetOffsetByTime", "-g g"];
+        assert_eq!(logs::count(&texts), expected, "{topic}");
     }
 }
 
