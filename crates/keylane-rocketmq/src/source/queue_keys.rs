@@ -1,10 +1,10 @@
 //! Logs once per topic when [`KeyFrom::ShardingKeyOrQueue`] limits the topic to one listener call
 //! per queue.
 //!
-//! This is a warning only if values of `KEYS` repeat, because `KEYS` is then probably a better key.
-//! Otherwise it is logged as information.
+//! This is a warning only if several values of `KEYS` recur, because `KEYS` is then probably a better
+//! key. Otherwise it is logged as information.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use keylane_source::{Fetch, Offset, QueueId, SourceEvent};
@@ -15,6 +15,10 @@ use crate::wire::properties::KEYS;
 
 /// The number of messages to sample from the start of each topic.
 const SAMPLE_MAX: usize = 10_000;
+/// A value of `KEYS` recurs once it is in this many messages. A producer's resend makes only two.
+const OCCURRENCES_MIN: usize = 3;
+/// The number of recurring values that suggests an entity's id. A constant has only one.
+const RECURRING_MIN: usize = 5;
 
 #[derive(Default)]
 pub(super) struct QueueKeyWatch {
@@ -29,9 +33,12 @@ struct Sample {
     messages: usize,
     /// The number of messages without a sharding key.
     keyed_by_queue: usize,
-    /// The first offset of each value of `KEYS`, by its queue and hash.
-    first_offsets: HashMap<(QueueId, u64), Offset>,
-    has_repeat: bool,
+    /// The last offset and the number of messages of each value of `KEYS`, by its queue and hash.
+    values: HashMap<(QueueId, u64), (Offset, usize)>,
+    /// The number of messages whose `KEYS` an earlier message had.
+    repeats: usize,
+    /// The hashes of the values that recur.
+    recurring: HashSet<u64>,
 }
 
 impl QueueKeyWatch {
@@ -79,14 +86,31 @@ impl Sample {
             }
             self.keyed_by_queue += 1;
             if let Some(keys) = message.headers().get(KEYS).flatten() {
-                let first = self.first_offsets.entry((fetch.queue, xxh3_64(keys)));
-                // A message that is fetched again does not count as a repeated key.
-                self.has_repeat |= *first.or_insert(message.offset()) != message.offset();
+                self.count(fetch.queue, message.offset(), xxh3_64(keys));
             }
         }
         if self.messages == SAMPLE_MAX {
-            self.first_offsets = HashMap::new();
+            self.values = HashMap::new();
         }
+    }
+
+    fn count(&mut self, queue: QueueId, offset: Offset, hash: u64) {
+        let (last, occurrences) = self.values.entry((queue, hash)).or_insert((offset, 1));
+        // A message that is fetched again does not count as a repeated key.
+        if offset <= *last {
+            return;
+        }
+        *last = offset;
+        *occurrences += 1;
+        self.repeats += 1;
+        if *occurrences >= OCCURRENCES_MIN {
+            self.recurring.insert(hash);
+        }
+    }
+
+    /// Whether several values of `KEYS` recur, and at least a quarter of the messages repeat one.
+    fn has_entities(&self) -> bool {
+        self.recurring.len() >= RECURRING_MIN && 4 * self.repeats >= self.keyed_by_queue
     }
 
     fn is_limited(&self) -> bool {
@@ -94,7 +118,7 @@ impl Sample {
     }
 
     fn is_conclusive(&self) -> bool {
-        self.messages == SAMPLE_MAX || (self.has_repeat && self.is_limited())
+        self.messages == SAMPLE_MAX || (self.has_entities() && self.is_limited())
     }
 
     fn log(&self, topic: &str) {
@@ -103,7 +127,7 @@ impl Sample {
         }
         let limit = "most messages have no sharding key, so their key is their queue's name, and each \
                      queue runs one call at a time";
-        if self.has_repeat {
+        if self.has_entities() {
             log::warn!(
                 "{topic}: {limit}. Their KEYS repeat: if KEYS identifies the entity whose messages \
                  must stay in order, set Config::key to KeyFrom::Keys, which runs keys in parallel"
@@ -111,7 +135,7 @@ impl Sample {
         } else {
             log::info!(
                 "{topic}: {limit}. To run keys in parallel, select the entity's id with \
-                 KeyFrom::Keys, KeyFrom::Property or route_by"
+                 Config::key or route_by"
             );
         }
     }

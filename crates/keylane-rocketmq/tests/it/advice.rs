@@ -61,6 +61,9 @@ fn one_call_per_queue_is_reported_once_if_keys_would_lift_that_limit() {
     // Each case: topic, property, its distinct values in 100 messages, mode, expected warnings.
     let cases = [
         ("limit-unique", "KEYS", 100, Mode::KeySharded, 0),
+        ("limit-resent-two", "KEYS", 98, Mode::KeySharded, 0),
+        ("limit-resent-batch", "KEYS", 50, Mode::KeySharded, 0),
+        ("limit-constant", "KEYS", 1, Mode::KeySharded, 0),
         ("limit-sharded", "__SHARDINGKEY", 10, Mode::KeySharded, 0),
         ("limit-locked", "KEYS", 10, Mode::QueueLocked, 0),
         ("limit-accounts", "KEYS", 10, Mode::KeySharded, 1),
