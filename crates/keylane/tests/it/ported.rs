@@ -3,9 +3,11 @@
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use keylane::{
-    BatchOutcome, Consumer, Effect, Event, FailurePolicy, Message, OrderlyContext, OrderlyListener,
-    OrderlyStatus, Outcome, QueueId, Rule, Subject, Tenants, listen,
+    BatchOutcome, Consumer, Effect, Event, FailurePolicy, Message, Mode, OrderlyContext,
+    OrderlyListener, OrderlyStatus, Outcome, Problem, ProblemKind, QueueId, Rule, Subject, Tenants,
+    listen,
 };
+use keylane_testkit::script::Script;
 
 use crate::support::*;
 
@@ -48,16 +50,47 @@ fn an_orderly_listener_is_warned_about_batches_unless_batch_max_is_set() {
 
 #[test]
 fn a_listener_that_never_commits_is_reported() {
-    let rig = Rig::with_queues(1);
-    rig.produce_all(q(0), ["A", "B"]);
-    let listener = rig.orderly(|_, context| {
-        context.set_auto_commit(false);
-        OrderlyStatus::Success
-    });
-    let consumer = rig.builder().stall_after(50 * MS).start(listener).unwrap();
-    let event = rig.events.wait_for("it", |event| matches!(event, Event::Uncommitted { .. }));
-    assert!(problems(&consumer).contains(&event.to_string()), "{}", consumer.health());
-    consumer.stop(PATIENCE).unwrap();
+    for mode in [Mode::QueueLocked, Mode::KeySharded] {
+        let rig = Rig::in_mode(mode, Script::new(), 1);
+        rig.produce_all(q(0), ["A", "B"]);
+        let listener = rig.orderly(|_, context| {
+            context.set_auto_commit(false);
+            OrderlyStatus::Success
+        });
+        let consumer = rig.mode_builder().stall_after(50 * MS).start(listener).unwrap();
+        let event = rig.events.wait_for("it", |event| matches!(event, Event::Uncommitted { .. }));
+        assert!(problems(&consumer).contains(&event.to_string()), "{}", consumer.health());
+        consumer.stop(PATIENCE).unwrap();
+    }
+}
+
+#[test]
+fn a_listener_that_commits_its_queue_now_and_then_is_not_reported() {
+    for mode in [Mode::QueueLocked, Mode::KeySharded] {
+        let rig = Rig::in_mode(mode, Script::new(), 2);
+        rig.produce_all(q(0), ["K"; 25]);
+        let listener = rig.orderly(|messages, context| {
+            context.set_auto_commit(false);
+            let is_twentieth = messages[0].offset().get() % 20 == 19;
+            if is_twentieth { OrderlyStatus::Commit } else { OrderlyStatus::Success }
+        });
+        let builder = rig.mode_builder().batch_max(1).stall_after(SECOND);
+        let consumer = builder.start(listener).unwrap();
+        rig.wait_for_commit(q(0), 20);
+        rig.produce_all(q(1), ["L"; 5]); // This queue does not reach its first commit.
+        rig.calls.wait_for_len(30);
+        // The pause is reported by the same checks, once it has lasted for `stall_after`.
+        for _ in 0..2 {
+            consumer.pause();
+            let is_paused = |problem: &Problem| problem.kind == ProblemKind::Paused;
+            eventually("the pause", || consumer.health().problems.iter().any(is_paused));
+            consumer.resume();
+            eventually("its end", || !consumer.health().problems.iter().any(is_paused));
+        }
+        assert_eq!(problems(&consumer), [""; 0], "{mode:?}");
+        assert_eq!(rig.events.count(|event| matches!(event, Event::Uncommitted { .. })), 0);
+        consumer.stop(PATIENCE).unwrap();
+    }
 }
 
 #[test]

@@ -3,6 +3,9 @@
 //! An orderly listener handles one queue or one key at a time. With order per queue, returning
 //! `Commit` for every tenth message also commits the nine before it. With order per key, `Commit`
 //! applies only to that message's key, so the same program may never advance the queue's offset.
+//!
+//! A message that waits for the next periodic `Commit` is normal. It is reported only if later
+//! messages were committed without it, or if the listener has never committed anything.
 
 use std::time::Instant;
 
@@ -37,6 +40,16 @@ impl Queue {
         let condition = Condition::new(cx.now, after.min(LONG_HOLD));
         let watched =
             reading.uncommitted.get_or_insert(Uncommitted { offset, condition, event: None });
+        let lasting = watched.condition.lasting(cx.now);
+        let is_overtaken = || {
+            let tracker = reading.tracker.as_ref();
+            tracker.is_some_and(|tracker| !tracker.finished_runs(offset.get(), 1, 0).is_empty())
+        };
+        let never_commits = cx.counters.finished == 0 && lasting >= after;
+        if lasting < after.min(LONG_HOLD) || !(never_commits || is_overtaken()) {
+            watched.event = None;
+            return;
+        }
         let Some(lasting) = watched.condition.take_report(cx.now, after) else { return };
         let shard = cx.order.shard_of(self.slot, first.outbox);
         let found = cx.shards.find(shard, reading.epoch.number, offset).map(|(_, found)| found);
