@@ -27,5 +27,6 @@ pub(crate) mod listed;
 pub(crate) mod numbers;
 pub(crate) mod queue;
 pub(crate) mod queues;
+pub(crate) mod routing_pace;
 pub(crate) mod source_loop;
 pub(crate) mod tracker;

@@ -291,3 +291,54 @@ fn the_cpu_time_of_the_routing_function_shows_in_the_metrics() {
     });
     rig.stop(&consumer);
 }
+
+#[test]
+fn every_queue_commits_long_before_a_slow_function_has_routed_its_backlog() {
+    const MESSAGES: u64 = 400;
+    for threads in [None, Some(2)] {
+        let rig = Rig::with_queues(3);
+        for queue in (0..3).map(q) {
+            rig.produce_all(queue, (0..MESSAGES).map(|at| at.to_string()));
+        }
+        let routed = Log::default();
+        let calls = routed.clone();
+        let mut builder = rig.builder().route_by(move |message| {
+            std::thread::sleep(20 * MS);
+            calls.push(message.queue());
+            Ok(message.key_bytes().cloned())
+        });
+        if let Some(threads) = threads {
+            builder = builder.route_threads(threads);
+        }
+        let consumer = builder.start(rig.done()).unwrap();
+        eventually("commits", || (0..3).all(|index| rig.script.committed(q(index)) > Some(0)));
+        assert!((routed.len() as u64) < MESSAGES, "{} were routed", routed.len());
+        assert!(consumer.health().live);
+        rig.stop_early(&consumer);
+    }
+}
+
+#[test]
+fn a_backlog_that_is_routed_in_several_steps_is_delivered_once_and_in_order() {
+    for threads in [None, Some(2)] {
+        let rig = Rig::with_queues(2);
+        for queue in (0..2).map(q) {
+            rig.produce_all(queue, (0..300).map(|at| (at % 7).to_string()));
+        }
+        let routed = Log::default();
+        let calls = routed.clone();
+        let mut builder = rig.builder().route_by(move |message| {
+            std::thread::sleep(2 * MS);
+            calls.push(());
+            Ok(message.key_bytes().cloned())
+        });
+        if let Some(threads) = threads {
+            builder = builder.route_threads(threads);
+        }
+        let consumer = builder.start(rig.done()).unwrap();
+        rig.wait_for_commit(q(0), 300);
+        rig.wait_for_commit(q(1), 300);
+        rig.stop(&consumer);
+        assert_eq!((routed.len(), rig.calls.len()), (600, 600));
+    }
+}

@@ -9,6 +9,7 @@ use keylane_source::{QueueId, Source};
 
 use super::key_watch::KeyWatch;
 use super::numbers::{Counters, Numbers};
+use super::routing_pace::RoutingPace;
 use crate::config::Config;
 use crate::observer::Event;
 use crate::pipeline::execute::shards::Shards;
@@ -26,6 +27,7 @@ pub(crate) struct StepContext<'a> {
     pub(crate) backpressure: &'a mut Backpressure,
     pub(crate) order: &'a mut Order,
     pub(crate) keys: &'a mut KeyWatch,
+    pub(crate) pace: Option<&'a mut RoutingPace>,
     pub(crate) router: &'a mut Router,
     pub(crate) shards: &'a mut Shards,
     pub(crate) numbers: &'a mut Numbers,

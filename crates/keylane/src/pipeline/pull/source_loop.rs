@@ -50,6 +50,7 @@ use super::key_watch::KeyWatch;
 use super::numbers::{Counters, Numbers};
 use super::queue::short_wait;
 use super::queues::{Isolator, Queues};
+use super::routing_pace::RoutingPace;
 use crate::config::Config;
 use crate::listener::Factory;
 use crate::observer::Event;
@@ -119,6 +120,7 @@ pub(crate) struct SourceLoop {
     /// the listener keeps postponing.
     holds: Holds,
     keys: KeyWatch,
+    pace: Option<RoutingPace>,
     lock_wait: LockWait,
     stalls: Stalls,
     utilization: Utilization,
@@ -176,6 +178,7 @@ impl SourceLoop {
             incomplete: None,
             holds: Holds::new(config.stall_after),
             keys: KeyWatch::new(&config),
+            pace: RoutingPace::new(&config),
             lock_wait: LockWait::default(),
             stalls: Stalls::new(now + TICK),
             utilization: Utilization::default(),
@@ -223,6 +226,7 @@ impl SourceLoop {
             backpressure: &mut self.backpressure,
             order: &mut self.order,
             keys: &mut self.keys,
+            pace: self.pace.as_mut(),
             router: &mut self.router,
             shards: &mut self.shards,
             numbers: &mut self.numbers,
@@ -265,6 +269,9 @@ impl SourceLoop {
     /// Counts the step. The first step warns if the source allows too little time for a revocation.
     fn begin_step(&mut self, source: &dyn Source) {
         self.numbers.step += 1;
+        if let Some(pace) = &mut self.pace {
+            pace.begin_step();
+        }
         if self.numbers.step == 1
             && let Some(warning) = short_wait(source.revoke_time_max(), &self.config)
         {
@@ -522,6 +529,9 @@ impl SourceLoop {
     /// Returns the timeout for the next poll, and tells the shards after how many finished messages
     /// they should wake this thread.
     fn next_wait(&mut self, now: Instant) -> Duration {
+        if self.pace.as_ref().is_some_and(RoutingPace::has_deferred) {
+            return Duration::ZERO;
+        }
         let has_commits = self.queues.have_uncommitted() || self.backpressure.total().messages > 0;
         let commit_at = has_commits.then_some(self.commit_at);
         let end_check_at = self.config.stop_at_end.then(|| now + END_CHECK);

@@ -16,6 +16,8 @@
 //! Admission also skips messages that the previous owner's commit metadata lists as finished, and
 //! stops at a *barrier*, a message that must run alone in its queue.
 //!
+//! A slow routing function makes admission continue in a later step: see [`RoutingPace`].
+//!
 //! *Crash isolation*, which finds a message that kills the process, can stop admission too. It
 //! stores a record called the *mark*, which limits the offsets that may be admitted, and lists the
 //! *suspects*: messages that were running during a crash.
@@ -34,11 +36,13 @@ use crate::pipeline::pull::backpressure::{Account, Backpressure, Limit, SweptQue
 use crate::pipeline::pull::commit::{Inherited, Lookup, Withdrawn};
 use crate::pipeline::pull::context::StepContext;
 use crate::pipeline::pull::numbers::Counters;
+use crate::pipeline::pull::routing_pace::RoutingPace;
 use crate::pipeline::pull::tracker::Tracker;
-use crate::pipeline::route::order::{Admit, States};
+use crate::pipeline::route::order::{Admit, RoutedAhead, States};
 use crate::pipeline::route::router::Router;
 use crate::pipeline::shared::chunk::Target;
 use crate::pipeline::shared::epoch::Epoch;
+use crate::time::Clock;
 
 /// Whether an admission respects `span_max`, or may exceed it by one message.
 #[derive(Clone, Copy)]
@@ -193,6 +197,7 @@ impl Queue {
         };
         let mut admission = Admission {
             until: until.min(marked_to),
+            slice_end: u64::MAX,
             limit,
             config: cx.config,
             epoch: &reading.epoch,
@@ -210,14 +215,24 @@ impl Queue {
             skipped_bytes: 0,
         };
         // A barrier message needs no key, so leave it out of the sample that detects missing keys.
-        if may_admit
-            && !reading.barriers.may_run()
-            && let Some(mut sampled) = cx.keys.sample(&mut admission, cx.source, cx.now)
-        {
-            cx.order.admit(slot, &mut sampled, &mut reading.routed, states.as_ref());
-            cx.keys.warn(id.topic(), cx.now, |event| cx.shared.reports.defer(event));
-        } else if may_admit {
-            cx.order.admit(slot, &mut admission, &mut reading.routed, states.as_ref());
+        let may_sample = !reading.barriers.may_run();
+        let mut route = |admission: &mut Admission<'_>, routed: &mut RoutedAhead| {
+            if may_sample && let Some(mut sampled) = cx.keys.sample(admission, cx.source, cx.now) {
+                cx.order.admit(slot, &mut sampled, routed, states.as_ref());
+                cx.keys.warn(id.topic(), cx.now, |event| cx.shared.reports.defer(event));
+            } else {
+                cx.order.admit(slot, admission, routed, states.as_ref());
+            }
+        };
+        let routed = &mut reading.routed;
+        match (&mut cx.pace, span) {
+            _ if !may_admit => {}
+            (Some(pace), Span::Bounded) if admission.backlog.len() > 0 => {
+                // A queue that has to wait for its turn keeps the limit that last stopped it.
+                let slice = pace.next_slice(slot)?;
+                admission.run_in_slices((slot, slice), pace, cx.shared.clock, routed, route);
+            }
+            _ => route(&mut admission, routed),
         }
         let Admission { limit, withdrawn, skipped_bytes, .. } = admission;
         if admission.emptied.capacity() > 0 {
@@ -275,6 +290,8 @@ struct Admission<'a> {
     span_max: u64,
     /// The first offset that may not be admitted yet, because of a barrier or crash isolation.
     until: u64,
+    /// The first offset that may not be routed in the current slice.
+    slice_end: u64,
     /// The limit that blocked the first message of the backlog, if any.
     limit: Option<Limit>,
     now: Instant,
@@ -288,7 +305,11 @@ struct Admission<'a> {
 
 impl Admit for Admission<'_> {
     fn waiting(&self) -> &[Message] {
-        self.backlog.as_slice()
+        let backlog = self.backlog.as_slice();
+        if self.slice_end == u64::MAX {
+            return backlog;
+        }
+        &backlog[..backlog.partition_point(|message| message.offset().get() < self.slice_end)]
     }
 
     /// Admits messages from the front of the backlog while the budget and the span allow. `target`
@@ -313,6 +334,38 @@ impl Admit for Admission<'_> {
 }
 
 impl Admission<'_> {
+    /// Calls `route` for one slice of the backlog after another, until a limit stops it or the
+    /// queue in `slot` has no time left in this step. `slice` is the size of the first one.
+    fn run_in_slices(
+        &mut self,
+        (slot, mut slice): (usize, usize),
+        pace: &mut RoutingPace,
+        clock: Clock,
+        routed: &mut RoutedAhead,
+        mut route: impl FnMut(&mut Self, &mut RoutedAhead),
+    ) {
+        loop {
+            // The routing pool gets new messages only once its earlier results are used up.
+            let wanted = if routed.len() > 0 { routed.len() } else { slice };
+            let backlog = self.backlog.as_slice();
+            let messages = wanted.min(backlog.len());
+            let end = backlog.get(wanted).map_or(u64::MAX, |next| next.offset().get());
+            // A source can repeat offsets, so make sure that the slice has the first message.
+            self.slice_end = end.max(backlog[0].offset().next().get());
+            let began = clock.now();
+            route(self, routed);
+            let next = self.backlog.as_slice().first().map(|next| next.offset().get());
+            let is_whole = next.is_none_or(|next| next >= self.slice_end);
+            pace.record(slot, messages, clock.now().saturating_duration_since(began), is_whole);
+            let is_stopped = !is_whole || self.limit.is_some() || self.withdrawn.is_some();
+            if is_stopped || next.is_none_or(|next| next >= self.until) {
+                return;
+            }
+            let Some(next_slice) = pace.next_slice(slot) else { return };
+            slice = next_slice;
+        }
+    }
+
     /// Skips duplicate and already finished messages at the front of the backlog. Then counts the
     /// following messages against the budget, registers them with the tracker, and records their
     /// shards in the router, up to the end of one tracker page. Returns how many it registered.
@@ -330,6 +383,9 @@ impl Admission<'_> {
             } else if self.inherited.has_run_with(message.offset()) {
                 self.counters.finished_before += 1;
             } else if message.offset().get() < self.inherited.list().frontier() {
+                if message.offset().get() >= self.slice_end {
+                    return 0;
+                }
                 match self.inherited.look_up(message, target(message), self.epoch, self.config) {
                     Lookup::Finished => self.counters.finished_before += 1,
                     Lookup::Unfinished => {
@@ -346,7 +402,8 @@ impl Admission<'_> {
             }
             self.skipped_bytes += self.backlog.next().map_or(0, |message| message.size());
         }
-        let finished_from = finished_from.min(self.inherited.list().next()).min(self.until);
+        let until = self.until.min(self.slice_end);
+        let finished_from = finished_from.min(self.inherited.list().next()).min(until);
         let mut granting = self.backpressure.grant(self.account);
         let mut placed = 0;
         for message in self.backlog.as_slice().iter().take(self.tracker.left_in_page()) {

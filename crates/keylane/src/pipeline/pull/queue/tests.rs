@@ -177,6 +177,7 @@ impl Rig {
             backpressure: &mut self.backpressure,
             order: &mut self.order,
             keys: &mut crate::pipeline::pull::key_watch::KeyWatch::new(&self.config),
+            pace: None,
             router: &mut self.router,
             shards: &mut self.shards,
             numbers: &mut self.numbers,

@@ -43,6 +43,10 @@ impl Default for RoutedAhead {
 }
 
 impl RoutedAhead {
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.0.len() == 0
     }
