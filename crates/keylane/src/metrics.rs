@@ -283,6 +283,15 @@ pub struct Latency {
     pub max: Duration,
 }
 
+impl Metrics {
+    /// Returns the total [lag](QueueMetrics::lag) of this consumer's queues. A queue whose lag is
+    /// not known yet counts as zero. Other members of the group report their own queues.
+    #[doc(alias("total_lag", "backlog"))]
+    pub fn lag(&self) -> u64 {
+        self.queues.iter().filter_map(|queue| queue.lag).fold(0, u64::saturating_add)
+    }
+}
+
 impl Latency {
     pub(crate) fn of(histogram: &Histogram<u64>) -> Self {
         let at = |quantile| Duration::from_micros(histogram.value_at_quantile(quantile));
