@@ -21,6 +21,16 @@ pub(super) struct Range {
     begin: Option<Position>,
 }
 
+/// Returns a suffix for the error of a zstd batch, or an empty string. librdkafka reports a batch
+/// that expands beyond its limit as invalid data. It triples its buffer until the batch fits.
+fn describe_expansion(error: &str) -> &'static str {
+    if !error.contains("Decompression (codec 0x4)") {
+        return "";
+    }
+    "; unless this zstd batch is corrupt, it expands beyond the client's limit: raise \
+     receive.message.max.bytes to three times its uncompressed size"
+}
+
 impl KafkaSource {
     /// Handles a fetch error of one partition.
     pub(super) fn on_partition_error(&mut self, queue: QueueId, fetch_error: &FetchError) {
@@ -33,7 +43,8 @@ impl KafkaSource {
         let position = state.resume_at();
         if fetch_error.code != Code::OFFSET_RESET {
             let cause = fetch_error.text.clone()
-                + &acl::to_consume(fetch_error.code, &self.options.group, queue.topic());
+                + &acl::to_consume(fetch_error.code, &self.options.group, queue.topic())
+                + describe_expansion(&fetch_error.text);
             state.progress.on_fetch_error(&cause);
             if fetch_error.code.is_unreadable_batch() {
                 state.halt = Some(Halt::Backoff);

@@ -23,6 +23,9 @@ const PROBE_EVERY: u64 = 3;
 /// A partition counts as stalled after this many ticks without progress. An unanswered probe is
 /// also repeated after this many ticks.
 pub(super) const STALLED_AFTER: u64 = 10;
+/// The suffix of a stall's description while a broker throttles this client.
+const QUOTA: &str = "; a quota throttles this client, and a broker sends no batch that exceeds \
+                     about ten seconds of it: raise the client's consumer_byte_rate";
 
 /// The progress of one partition. A state machine without clock or I/O.
 #[derive(Debug, Default)]
@@ -112,9 +115,9 @@ impl KafkaSource {
         self.warn_of_round_trips(now);
         self.first_lookups.tick(self.queues.iter().any(|(_, it)| it.phase == Phase::LookingUp));
         // A probe waits behind the fetch on its connection.
-        let stalled_after = STALLED_AFTER
-            + 2 * self.options.fetch_wait.as_secs()
-            + self.reach.throttle_delay(now).as_secs();
+        let throttle = self.reach.throttle_delay(now);
+        let stalled_after =
+            STALLED_AFTER + 2 * self.options.fetch_wait.as_secs() + throttle.as_secs();
         let (mut problems, mut probes) = (self.overdue_commits(now), Vec::new());
         // This problem concerns the whole source, but reporting it that way would mark the consumer
         // as not ready. So report it for one partition.
@@ -146,7 +149,10 @@ impl KafkaSource {
                 if cause.is_some() {
                     self.recreations.on_stall(queue);
                 }
-                let text = cause.map(|cause| self.leaders.describe_stall(queue, cause, now));
+                let is_throttled = !throttle.is_zero() && state.progress.fetch_error.is_none();
+                let quota = if is_throttled { QUOTA } else { "" };
+                let text =
+                    cause.map(|cause| self.leaders.describe_stall(queue, cause, now) + quota);
                 let problem = text.or_else(|| state.problem.clone()).map(SourceError::retryable);
                 self.pending_events.push_back(SourceEvent::queue_status(queue, problem));
             }

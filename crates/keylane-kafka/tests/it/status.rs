@@ -5,7 +5,7 @@ use std::net::{TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 use keylane::{Consumer, Outcome, Problem, ProblemKind, SourceState, listen};
-use keylane_kafka::{KafkaSource, KafkaSourceBuilder};
+use keylane_kafka::{KafkaProducer, KafkaSource, KafkaSourceBuilder, Record};
 use keylane_source::{Source, SourceStatus};
 
 use crate::cluster::Cluster;
@@ -167,4 +167,20 @@ fn health_says_what_is_wrong_with_the_address_or_the_topic() {
         assert_eq!(health.source, SourceState::Trouble);
         assert!(health.live && !health.ready, "{health:?}");
     }
+}
+
+#[test]
+fn a_batch_that_expands_beyond_the_receive_limit_names_that_property() {
+    let cluster = Cluster::new(1);
+    let producer = KafkaProducer::builder(cluster.servers()).set("compression.type", "zstd");
+    let payload = vec![0; 3_000_000];
+    let sent =
+        producer.build().unwrap().send_and_wait(Record::to("t").payload(&payload), Duration::MAX);
+    sent.unwrap();
+    let source = |limit| cluster.assigned(1).set("receive.message.max.bytes", limit);
+    let mut member = Member::joined(source("2000000"), 1);
+    member.until("the fetch fails", |member| !member.queue_errors.is_empty());
+    let error = member.queue_errors[0].1.to_string();
+    assert!(error.contains("raise receive.message.max.bytes"), "{error}");
+    Member::joined(source("9000000"), 1).until("it is read", |member| member.count() == 1);
 }

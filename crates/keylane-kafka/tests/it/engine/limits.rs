@@ -1,4 +1,4 @@
-//! Time and size limits: long calls in a rebalance, producer quotas, oversized dead letters.
+//! Time and size limits: long calls in a rebalance, quotas, oversized dead letters.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -59,20 +59,42 @@ fn a_call_that_outlasts_the_revoke_bound_is_reported() {
     assert!(names("revoke_bound") && !names("revoke_timeout"), "{events:?}");
 }
 
+/// Sets a quota for a client id. Returns `None` if the test must be skipped.
+fn set_quota(servers: &str, client: &str, name: &str, value: &str) -> Option<()> {
+    let Some(jars) = std::env::var_os("KEYLANE_KAFKA_JARS") else {
+        keylane_testkit::skipped!("needs Kafka's own client, KEYLANE_KAFKA_JARS=folder/*");
+        return None;
+    };
+    let program = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/engine/Quota.java");
+    let mut java = Command::new("java");
+    java.args(["-XX:TieredStopAtLevel=1", "-cp"]).arg(jars).arg(program);
+    let set = java.args([servers, client, name, value]).output().unwrap();
+    assert!(set.status.success(), "{}", String::from_utf8_lossy(&set.stderr));
+    Some(())
+}
+
+/// The broker never sends a batch that exceeds ten seconds of the quota.
+#[test]
+fn a_stall_under_a_fetch_quota_names_the_quota() {
+    let Some(broker) = Broker::with_topic("fetch-quota", 1, &[]) else { return };
+    let (servers, topic) = (&broker.servers, &broker.topic);
+    let Some(()) = set_quota(servers, topic, "consumer_byte_rate", "12000") else { return };
+    let record = Record::to(topic).payload(&[0; 150_000]);
+    broker.producer().send_and_wait(record, STOP).unwrap();
+    let source = KafkaSource::builder(servers, topic).assign([(topic, 0)]).set("client.id", topic);
+    let builder = Consumer::builder(source.build().unwrap());
+    let consumer = builder.start(listen::each(|_, _| Ok(Outcome::Done))).unwrap();
+    crate::observed::wait_for_problem(&consumer, &["is stalled", "quota", "consumer_byte_rate"]);
+}
+
 #[test]
 fn outputs_are_stored_under_a_producer_quota() {
     let Some(stage) = Stage::new("quota", 1, &[]) else { return };
     let Some(outputs) = Broker::with_topic("quota-outputs", 1, &[]) else { return };
-    let Some(jars) = std::env::var_os("KEYLANE_KAFKA_JARS") else {
-        keylane_testkit::skipped!("needs Kafka's own client, KEYLANE_KAFKA_JARS=folder/*");
+    let (broker, topic) = (&stage.broker, outputs.topic.clone());
+    let Some(()) = set_quota(&broker.servers, &topic, "producer_byte_rate", "2097152") else {
         return;
     };
-    let (broker, topic) = (&stage.broker, outputs.topic.clone());
-    let program = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/engine/Quota.java");
-    let mut java = Command::new("java");
-    java.args(["-XX:TieredStopAtLevel=1", "-cp"]).arg(jars).arg(program);
-    let set = java.args([&broker.servers, &topic, "2097152"]).output().unwrap();
-    assert!(set.status.success(), "{}", String::from_utf8_lossy(&set.stderr));
     broker.fill(0, 0..6_000);
     let producer = KafkaProducer::builder(&broker.servers).set("client.id", &topic);
     let source = KafkaSource::builder(&broker.servers, &broker.topic).assign([(&broker.topic, 0)]);
