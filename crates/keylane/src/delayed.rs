@@ -291,6 +291,10 @@ impl<S: Source> Source for Delayed<S> {
         self.source.metadata_max()
     }
 
+    fn final_metadata_max(&self) -> usize {
+        self.source.final_metadata_max()
+    }
+
     fn advice(&self, symptom: keylane_source::advice::Symptom<'_>) -> Option<&'static str> {
         self.source.advice(symptom)
     }

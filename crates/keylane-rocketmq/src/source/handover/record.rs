@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::ledger::QueueRecord;
 
 const VERSION: u64 = 1;
-/// The largest message that is parsed, far above any handover record. This skips the large records
-/// of a service.
+/// The largest message that is parsed. It is above any handover record, whose metadata has at most
+/// 48 KiB, and skips the large records of a service.
 const BYTES_MAX: usize = 64 << 10;
 
 pub(super) const OUTSIDER_TAG: &str = "outsider";

@@ -84,6 +84,8 @@ pub(crate) struct Snapshot<'a> {
 pub(crate) struct Next {
     pub(crate) choice: Choice,
     is_split: bool,
+    /// The maximum length of its metadata.
+    characters: usize,
 }
 
 /// Choosing and sending commits.
@@ -152,7 +154,9 @@ impl Commits {
             let split =
                 bytes_max.and_then(|it| transaction::split_point(it, &stored, snapshot, config));
             match choose(&stored, snapshot, Room { split, ..room }) {
-                Some(choice) => return Some(Next { choice, is_split: split.is_some() }),
+                Some(choice) => {
+                    return Some(Next { choice, is_split: split.is_some(), characters });
+                }
                 // The metadata does not fit at this split point, but may fit at a later one.
                 // Nothing else would move the split point, so retry with twice the transaction
                 // size.
@@ -181,7 +185,7 @@ impl Commits {
         (self.finished, self.is_split) = (0, next.is_split);
         cx.counters.commits += 1;
         if let Some(at) = truncated_at {
-            self.report_truncation(at, cx);
+            self.report_truncation(at, next.characters, cx);
         }
         let outputs = transaction::take_outputs(&commit, epoch, cx.config);
         debug_assert!(
@@ -197,8 +201,9 @@ impl Commits {
         }
     }
 
-    fn report_truncation(&mut self, at: u64, cx: &StepContext<'_>) {
-        let (queue, limit) = (self.queue, cx.source.metadata_max());
+    fn report_truncation(&mut self, at: u64, characters: usize, cx: &StepContext<'_>) {
+        let queue = self.queue;
+        let limit = cx.source.metadata_max().max(characters);
         let truncation = self.truncation.get_or_insert(Condition::new(cx.now, Duration::ZERO));
         if let Some(from) = Position::new(at).filter(|_| limit > 0)
             && truncation.take_report(cx.now, REPORT_INTERVAL).is_some()

@@ -84,10 +84,20 @@ impl Queue {
         first.is_some_and(|first| first.offset().get() >= self.marked_to())
     }
 
+    /// Returns how many characters of metadata the source stores with this queue's next commit.
+    fn metadata_max(&self, cx: &StepContext<'_>) -> usize {
+        let is_revoked = self.revocation.is_some() || matches!(self.state, State::Closing(_));
+        if is_revoked || cx.is_stopping {
+            cx.source.final_metadata_max()
+        } else {
+            cx.source.metadata_max()
+        }
+    }
+
     /// Returns how many characters of commit metadata are available after reserving room for the
     /// mark.
     pub(super) fn metadata_room(&self, cx: &StepContext<'_>) -> usize {
-        let most = cx.source.metadata_max();
+        let most = self.metadata_max(cx);
         if self.evidence.is_none() || store(cx).is_some() {
             return most;
         }
@@ -102,11 +112,12 @@ impl Queue {
     /// Adds the crash mark to commit metadata. If the mark does not fit, the queue continues
     /// without storing the mark.
     pub(super) fn with_mark(&mut self, metadata: String, cx: &StepContext<'_>) -> String {
+        let most = self.metadata_max(cx);
         let Some(evidence) = self.evidence.as_mut().filter(|_| store(cx).is_none()) else {
             return metadata;
         };
         let marked = join(&metadata, evidence.text());
-        if marked.len() > cx.source.metadata_max() {
+        if marked.len() > most {
             evidence.stored();
             return metadata;
         }
