@@ -87,7 +87,11 @@ impl fmt::Display for Event {
             ),
             Self::Ready => f.write_str("ready"),
             Self::NotReady { why } => write!(f, "not ready: {why}"),
-            Self::LockLost { queue } => write!(f, "{queue}: lock lost"),
+            // Only RocketMQ's queues name a broker. Kafka has no locks.
+            Self::LockLost { queue } => match queue.broker() {
+                Some(_) => write!(f, "{queue}: lock lost"),
+                None => write!(f, "{queue}: calls are suspended, because its lease has ended"),
+            },
             Self::Revoking { queue } => write!(f, "{queue}: revoking"),
             Self::Revoked { queue, watermark, committed, unfinished } => {
                 write!(f, "{queue}: revoked at ")?;

@@ -117,7 +117,9 @@ fn a_lock_that_is_lost_while_a_call_runs_fences_the_queue_until_it_is_held_again
     rig.script.answer_locks(q(0), LockAnswer::Silence);
     rig.script.lose_lock(q(0));
     let lost = rig.events.wait_for("the loss", |event| matches!(event, Event::LockLost { .. }));
-    assert_eq!(lost.to_string(), "it/0: lock lost");
+    assert_eq!(lost.to_string(), "it/0: calls are suspended, because its lease has ended");
+    let queue = keylane::QueueId::on_broker("it", "a", 0);
+    assert_eq!(Event::LockLost { queue }.to_string(), format!("{queue}: lock lost"));
     latch.open();
     eventually("the late end", || consumer.metrics().stale_completions == 1);
     assert_eq!(rig.offsets(q(0)), [0], "nothing begins without the lock");
@@ -213,6 +215,47 @@ fn a_lock_is_left_to_expire_when_the_last_commit_was_never_answered() {
     // The lock is kept, because our commit could still arrive and overwrite the next owner's.
     assert!(rig.script.look(|state| state.is_locked(q(0))));
     consumer.stop(SECOND).unwrap();
+}
+
+#[test]
+fn a_lock_is_released_once_a_commit_that_outlasted_the_revocation_has_returned() {
+    let rig = rig(30 * SECOND);
+    rig.script.assign(q(0));
+    rig.script.hold_commits();
+    rig.produce(q(0), "K");
+    let consumer = rig.builder().revoke_timeout(50 * MS).start(rig.done()).unwrap();
+    rig.script.wait_for("the commit", |state| state.unanswered().len() == 1);
+    rig.script.begin_revoke(q(0));
+    rig.script.wait_for("the release", |state| state.is_released(q(0)));
+    rig.script.let_commits_go();
+    rig.script.wait_for("the unlock", |state| !state.is_locked(q(0)));
+    consumer.stop(SECOND).unwrap();
+}
+
+#[test]
+fn a_lock_that_is_believed_lost_is_released_unless_a_call_still_runs() {
+    for (is_revoked, has_call) in [(true, false), (true, true), (false, false), (false, true)] {
+        let rig = rig(600 * MS);
+        rig.script.assign(q(0));
+        rig.produce(q(0), "K");
+        let latch = Latch::new();
+        let listener = rig.passing(&latch, move |_| has_call);
+        let consumer = rig.builder().revoke_timeout(50 * MS).start(listener).unwrap();
+        if has_call {
+            latch.wait_for_arrivals(1)
+        } else {
+            rig.wait_for_commit(q(0), 1)
+        }
+        rig.script.answer_locks(q(0), LockAnswer::Fail(SourceError::retryable("unreachable")));
+        rig.events.wait_for("the loss", |event| matches!(event, Event::LockLost { .. }));
+        if is_revoked {
+            rig.script.begin_revoke(q(0));
+            rig.script.wait_for("the release", |state| state.is_released(q(0)));
+        }
+        _ = consumer.stop(200 * MS);
+        assert_eq!(story(&rig).contains(&"unlock"), !has_call, "{is_revoked} {:?}", story(&rig));
+        latch.open();
+    }
 }
 
 #[test]

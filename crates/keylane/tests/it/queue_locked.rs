@@ -201,7 +201,7 @@ fn nothing_more_of_a_call_is_handled_once_the_lock_of_its_queue_is_lost() {
     rig.script.answer_locks(q(0), LockAnswer::Refuse);
     rig.script.lose_lock(q(0));
     let lost = rig.events.wait_for("the loss", |event| matches!(event, Event::LockLost { .. }));
-    assert_eq!(lost.to_string(), "it/0: lock lost");
+    assert_eq!(lost.to_string(), "it/0: calls are suspended, because its lease has ended");
     let committed = rig.script.committed(q(0)).unwrap();
     latch.open();
     eventually("the late end", || consumer.metrics().stale_completions > 0);

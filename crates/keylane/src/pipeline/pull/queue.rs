@@ -448,8 +448,9 @@ impl Queue {
 
     /// Handles the loss of the queue, which another member may already own.
     fn handle_loss(&mut self, cx: &mut StepContext<'_>) {
-        self.fence(cx);
+        let is_busy = self.fence(cx);
         let unfinished = self.progress().unfinished;
+        self.release_lock(!is_busy, cx);
         self.mark_gone();
         cx.report(Event::Lost { queue: self.id, unfinished });
     }
@@ -459,7 +460,7 @@ impl Queue {
         self.state = State::Gone;
         self.revocation = None;
         self.ended_in_transaction |= self.commits.committer().is_storing_outputs();
-        self.lock = QueueLock::default();
+        self.lock.forget();
     }
 
     /// Records why the source cannot fetch the queue. `None` means that fetching works again.
@@ -493,10 +494,8 @@ impl Queue {
     fn fail(&mut self, error: SourceError, is_busy: bool, cx: &mut StepContext<'_>) {
         self.last_progress = self.progress();
         self.state = State::Failed(error.clone());
-        // Release the lock so that another member can try. If a call or a commit is still in
-        // flight, leave the lock to expire instead.
-        let is_free = !is_busy && !self.commits.committer().is_in_flight();
-        self.release_lock(is_free, cx);
+        // Release the lock so that another member can try.
+        self.release_lock(!is_busy, cx);
         cx.source.pause(self.id);
         cx.report(Event::QueueFailed { queue: self.id, error });
     }

@@ -10,6 +10,10 @@ use crate::observer::Event;
 
 const PERIOD: Duration = Duration::from_secs(10);
 const LINES_MAX: u64 = 10;
+/// The label of failed requests. One outage fails every request of every queue with the same cause,
+/// so they share a label and get fewer lines.
+const BROKER_ERRORS: &str = "failed requests to the broker";
+const BROKER_LINES_MAX: u64 = 4;
 
 /// The events of the current period, by kind.
 #[derive(Debug, Default)]
@@ -33,7 +37,7 @@ impl LogLimit {
         let Some(kind) = kind(event) else { return level };
         let repeats = self.kinds.entry((kind, level)).or_default();
         repeats.events += 1;
-        if repeats.events <= LINES_MAX {
+        if repeats.events <= lines_max(kind) {
             return level;
         }
         repeats.last_suppressed = Some(event.clone());
@@ -50,11 +54,15 @@ impl LogLimit {
     pub(super) fn end_period(&mut self) {
         for ((kind, level), repeats) in std::mem::take(&mut self.kinds) {
             let Some(last) = repeats.last_suppressed else { continue };
-            let more = repeats.events - LINES_MAX;
+            let more = repeats.events - lines_max(kind);
             let line = format!("{kind}: {more} more, logged at debug level; the last one: {last}");
             self.summaries.push((level, line));
         }
     }
+}
+
+fn lines_max(kind: &str) -> u64 {
+    if kind == BROKER_ERRORS { BROKER_LINES_MAX } else { LINES_MAX }
 }
 
 /// Returns the label of an event that is rate-limited because it can occur for every message, call
@@ -76,7 +84,11 @@ fn kind(event: &Event) -> Option<&'static str> {
         Event::BreakerClosed { .. } => "circuit breaker recoveries",
         Event::TenantFailing { .. } => "failing tenants",
         Event::TenantRecovered { .. } => "recovered tenants",
-        Event::LockRefused { error: Some(_), .. } => "failed lock requests",
+        Event::LockRefused { error: Some(_), .. }
+        | Event::LookUpFailed { .. }
+        | Event::QueueTrouble { .. }
+        | Event::CommitFailed { .. } => BROKER_ERRORS,
+        Event::LockLost { .. } => "queues that are no longer held",
         Event::NotRead { .. } => "queues that are not consumed",
         Event::HoldStarted { .. } => "holds",
         _ => return None,
@@ -85,8 +97,27 @@ fn kind(event: &Event) -> Option<&'static str> {
 
 #[cfg(test)]
 mod tests {
+    use keylane_source::{QueueId, SourceError, Watermark};
+
     use super::*;
     use crate::time::Clock;
+
+    #[test]
+    fn an_outage_of_many_queues_gets_a_few_lines() {
+        let mut limit = LogLimit::default();
+        let errors = (0..32).flat_map(|index| {
+            let queue = QueueId::new("t", index);
+            let error = SourceError::retryable("connection refused");
+            let watermark = Watermark::ZERO;
+            [
+                Event::CommitFailed { queue, watermark, error: error.clone(), failures: 1 },
+                Event::QueueTrouble { queue, error },
+            ]
+        });
+        assert_eq!(errors.filter(|event| limit.level(event) == Level::Warn).count(), 4);
+        limit.end_period();
+        assert!(limit.summaries[0].1.starts_with("failed requests to the broker: 60 more"));
+    }
 
     #[test]
     fn each_period_has_ten_lines_and_a_summary() {

@@ -173,9 +173,8 @@ impl Queue {
         if !self.is_ready_for_handover(cx) && cx.now < until {
             return;
         }
-        // Keep the lock if a call or a commit is in flight, because that work could overlap with
-        // the next owner's work.
-        let is_free = !timed_out && !self.commits.committer().is_in_flight();
+        // Keep the lock if a call is running, because it could overlap with the next owner's.
+        let is_idle = !timed_out;
         let EpochProgress { watermark, unfinished, .. } = self.progress();
         let (queue, committed) = (self.id, self.commits.committer().acknowledged());
         let Redelivered { messages, is_bound } = self.redelivered(cx.shards, cx.config);
@@ -183,7 +182,7 @@ impl Queue {
         if messages > 0 {
             cx.report(Event::WillRedeliver { queue: Some(queue), messages, is_bound, option });
         }
-        self.release_lock(is_free, cx);
+        self.release_lock(is_idle, cx);
         self.mark_gone();
         cx.source.release(queue);
         cx.report(Event::Revoked { queue, watermark, committed, unfinished });

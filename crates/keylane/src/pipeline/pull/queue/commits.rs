@@ -131,6 +131,7 @@ impl Queue {
             cx.counters.commit_latency = took;
         }
         let outcome = self.commits.handle_response(commit, result, cx.now, &mut cx.numbers.random);
+        self.release_lock_if_committed(cx);
         // Pass the result to the output buffer even if the commit is from the previous epoch,
         // because this epoch may have taken over that epoch's outputs.
         let epoch = self.reading().map(|reading| &*reading.epoch).or(self.suspended_epoch());

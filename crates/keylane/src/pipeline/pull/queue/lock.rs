@@ -28,6 +28,19 @@ pub(super) struct QueueLock {
     is_refused: bool,
     /// Whether the lock was lost before any message had finished while it was held.
     was_unused: bool,
+    at_broker: AtBroker,
+}
+
+/// What the broker may have on record for this member. Its record outlasts the lease, and keeps the
+/// next owner waiting until it is released.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum AtBroker {
+    /// The broker has no lock of this member, or that lock is left to expire.
+    #[default]
+    Nothing,
+    MayBeHeld,
+    /// The queue is no longer read, but its last commit is still in flight.
+    ReleaseAfterCommit,
 }
 
 /// A lock that is held or has been requested.
@@ -52,6 +65,15 @@ impl QueueLock {
         self.wanted?.held_until
     }
 
+    /// Forgets the lock of a queue that is no longer assigned, except for a pending release.
+    pub(super) fn forget(&mut self) {
+        let at_broker = match self.at_broker {
+            AtBroker::ReleaseAfterCommit => AtBroker::ReleaseAfterCommit,
+            AtBroker::Nothing | AtBroker::MayBeHeld => AtBroker::Nothing,
+        };
+        *self = Self { at_broker, ..Self::default() };
+    }
+
     /// Records a request to acquire or renew the lock.
     fn record_request(&mut self, tag: LockTag, lease: Duration, now: Instant) {
         self.wanted = Some(Wanted { held_until: self.held_until(), request_at: now + lease / 6 });
@@ -59,6 +81,7 @@ impl QueueLock {
         // would already have expired.
         self.requests.retain(|(_, asked_at)| now < *asked_at + lease);
         self.requests.push_back((tag, now));
+        self.at_broker = AtBroker::MayBeHeld;
     }
 
     /// Returns when the request identified by `tag` was sent, or `None` if the request is obsolete.
@@ -101,6 +124,9 @@ impl Queue {
         let waits = self.waits_for_lock();
         if waits {
             self.lock.wanted = None; // The reply either grants it or leads to a new request.
+        }
+        if matches!(reply, LockReply::Refused | LockReply::Lost) && self.lock.requests.is_empty() {
+            self.lock.at_broker = AtBroker::Nothing;
         }
         let is_refused = match reply {
             LockReply::Held => false,
@@ -183,7 +209,8 @@ impl Queue {
         self.last_progress = self.progress();
         let was_unused =
             self.reading().map_or(self.lock.was_unused, |it| it.epoch.read_finished().0 == 0);
-        self.lock = QueueLock { was_unused, ..QueueLock::default() };
+        self.lock =
+            QueueLock { was_unused, at_broker: self.lock.at_broker, ..QueueLock::default() };
         cx.report(Event::LockLost { queue: self.id });
         if let State::Closing(closing) = &mut self.state {
             closing.reading = None; // The handover continues, but must not commit.
@@ -216,16 +243,31 @@ impl Queue {
         Some(held_until.map_or(request_at, |until| until.min(request_at)))
     }
 
-    /// Returns whether the lock is held or requested, and no commit in flight prevents its release.
+    /// Returns whether the broker may hold the lock, and no commit in flight prevents its release.
     pub(in crate::pipeline) fn has_free_lock(&self) -> bool {
-        self.lock.is_wanted() && !self.commits.committer().is_in_flight()
+        self.lock.at_broker != AtBroker::Nothing && !self.commits.committer().is_in_flight()
     }
 
-    /// Stops renewing the lock. If `is_free` is set, also releases the lock at the broker.
-    /// Otherwise the lock is left to expire.
-    pub(in crate::pipeline) fn release_lock(&mut self, is_free: bool, cx: &mut StepContext<'_>) {
-        let was_wanted = self.lock.wanted.take().is_some();
-        if let Some(locks) = cx.source.locks().filter(|_| was_wanted && is_free) {
+    /// Stops renewing the lock. If no call is running (`is_idle`), also releases the lock at the
+    /// broker, after any commit in flight. Otherwise the lock is left to expire.
+    pub(super) fn release_lock(&mut self, is_idle: bool, cx: &mut StepContext<'_>) {
+        self.lock.wanted = None;
+        self.lock.at_broker = match self.lock.at_broker {
+            AtBroker::MayBeHeld | AtBroker::ReleaseAfterCommit if is_idle => {
+                AtBroker::ReleaseAfterCommit
+            }
+            _ => AtBroker::Nothing,
+        };
+        self.release_lock_if_committed(cx);
+    }
+
+    /// Completes a pending release, unless a commit could still overwrite the next owner's.
+    pub(super) fn release_lock_if_committed(&mut self, cx: &mut StepContext<'_>) {
+        if self.lock.at_broker != AtBroker::ReleaseAfterCommit || !self.has_free_lock() {
+            return;
+        }
+        self.lock.at_broker = AtBroker::Nothing;
+        if let Some(locks) = cx.source.locks() {
             locks.release(&[self.id]);
         }
     }

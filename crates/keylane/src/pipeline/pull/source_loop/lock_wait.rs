@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use crate::observer::Event;
 use crate::pipeline::pull::condition::Condition;
 
-/// The delay before the first report. In a rebalance, the previous owner usually releases its locks
-/// sooner.
-const GRACE: Duration = Duration::from_secs(2);
+/// The delay before the first report. In a rebalance, the previous owner keeps its locks for its
+/// running calls and its last commit, which by default take up to 12.5 s.
+const GRACE: Duration = Duration::from_secs(15);
 /// The minimum interval between reports. The locks of a killed member expire within this time, so a
 /// restart causes only one warning.
 const REPEAT: Duration = Duration::from_secs(120);
@@ -38,10 +38,10 @@ mod tests {
     #[test]
     fn a_rebalance_gets_no_warning_and_each_expiry_gets_one() {
         let (mut wait, start) = (LockWait::default(), crate::time::Clock.now());
-        let reported = (0..200).filter(|second| {
-            let queues = if matches!(second, 0..2 | 10..70 | 80..140) { 8 } else { 0 };
+        let reported = (0..220).filter(|second| {
+            let queues = if matches!(second, 0..13 | 20..80 | 90..150) { 8 } else { 0 };
             wait.update(queues, None, start + Duration::from_secs(*second)).is_some()
         });
-        assert_eq!(reported.collect::<Vec<_>>(), [12, 82]);
+        assert_eq!(reported.collect::<Vec<_>>(), [35, 105]);
     }
 }
