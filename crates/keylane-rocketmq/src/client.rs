@@ -255,10 +255,22 @@ impl Client {
         read: fn(&Frame) -> Result<T, Failure>,
         report: impl FnOnce(Result<T, Error>) + Send + 'static,
     ) {
+        self.ask_within(self.0.timeout, address, request, read, report);
+    }
+
+    /// Like [`ask`](Self::ask), with this timeout.
+    pub(crate) fn ask_within<T: 'static>(
+        &self,
+        timeout: Duration,
+        address: &str,
+        request: Request,
+        read: fn(&Frame) -> Result<T, Failure>,
+        report: impl FnOnce(Result<T, Error>) + Send + 'static,
+    ) {
         let reply = Reply::new(move |answer| {
             report(answer.and_then(|frame| read(&frame).map_err(Error::from)));
         });
-        self.call_on(Connection::Shared, address, request, Timeout::fixed(self.0.timeout), reply);
+        self.call_on(Connection::Shared, address, request, Timeout::fixed(timeout), reply);
     }
 
     /// Requests the topic's route from each name server in turn, until one knows the topic. Reports

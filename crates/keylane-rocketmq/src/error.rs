@@ -90,6 +90,11 @@ impl Error {
         self.is_timeout() || self.is_unreachable()
     }
 
+    /// Returns whether a response or a message in it could not be decoded.
+    pub(crate) fn is_unreadable(&self) -> bool {
+        self.kind == Kind::Unreadable
+    }
+
     /// Whether a proxy refused a message because its topic has another message type.
     pub(crate) fn is_wrong_message_type(&self) -> bool {
         self.kind == Kind::Refused(response::MESSAGE_ILLEGAL)

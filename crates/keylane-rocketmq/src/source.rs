@@ -11,6 +11,7 @@
 //! | `fetch` | when to pull, and what to deliver |
 //! | `offsets` | lookups, seeks, start positions, commits and resets |
 //! | `locks` | when a queue's lock may be requested and released |
+//! | `status` | whether errors make the member unready |
 //! | `admin` | the responses to an operator's tools |
 //! | `handover` | which commit metadata a new owner gets from the state topic |
 //!
@@ -22,14 +23,14 @@
 
 use std::cmp::Reverse;
 use std::collections::hash_map::RandomState;
-use std::collections::{BTreeMap, BinaryHeap, HashMap, VecDeque};
+use std::collections::{BinaryHeap, HashMap, VecDeque};
 use std::hash::{BuildHasher, Hasher};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
-use keylane_source::{FetchLimits, QueueId, SourceError, SourceEvent, SourceStatus};
+use keylane_source::{FetchLimits, QueueId, SourceError, SourceEvent};
 
 use crate::channel::receive;
 use crate::client::{Client, now_ms};
@@ -40,14 +41,16 @@ use filter_watch::FilterWatch;
 use group::Group;
 use group::assignment::Assignment;
 use group::outsiders::Outsiders;
+use group::rosters::Rosters;
 use group::subscriptions::Subscriptions;
 use handover::Handover;
 pub use handover::withdraw;
 use inbox::{Incoming, RequestHandler, Waker};
-use locks::Locks;
+use locks::{Locks, UnlockHolds};
 use offsets::Offsets;
 use queue::{Generation, Queue};
 use queue_keys::QueueKeyWatch;
+use status::QueueErrors;
 
 mod admin;
 mod advice;
@@ -64,6 +67,7 @@ mod locks;
 mod offsets;
 mod queue;
 mod queue_keys;
+mod status;
 
 /// One member of a RocketMQ consumer group.
 ///
@@ -110,12 +114,12 @@ pub(crate) struct Member {
     /// The error to report while another member has the same client id.
     twin: Option<SourceError>,
     queues: HashMap<QueueId, Queue>,
-    /// The latest error of each queue that currently cannot be read.
-    queue_errors: BTreeMap<QueueId, SourceError>,
+    queue_errors: QueueErrors,
     /// Whether there was an error to report when a poll last checked the status.
     had_error: bool,
     generations: u64,
     outsiders: Outsiders,
+    rosters: Rosters,
     alarms: BinaryHeap<Reverse<(Instant, QueueId)>>,
     events: VecDeque<SourceEvent>,
     errors: VecDeque<SourceError>,
@@ -145,16 +149,20 @@ impl RocketMqSource {
         let client_id = own_id.clone().unwrap_or_else(|| unique_id.clone());
         let started_ms = now_ms();
         let subscriptions = Subscriptions::new(&config, started_ms);
+        // Bypass the waker, which coalesces wake-ups until the next poll. A close does not poll.
+        let wake = outbox.clone();
+        let holds = UnlockHolds::new(move || drop(wake.send(Incoming::Woken)));
         let member = Member {
             group: Group::new(&config, client_id.clone(), Instant::now()),
             assignment: Assignment::default(),
             fetcher: Fetcher::new(&config, &subscriptions, Instant::now()),
             offsets: Offsets::default(),
-            locks: Locks::new(config.lock_lease, own_id, unique_id),
+            locks: Locks::new(config.lock_lease, own_id, unique_id, holds),
             trace: config.traces.then(|| Trace::start(&config, random())).transpose()?,
             subscriptions,
             started_ms,
             outsiders: Outsiders::new(&config.group, config.check_every, Instant::now()),
+            rosters: Rosters::new(config.rebalance_every, Instant::now()),
             waker: Waker { woken: Arc::new(AtomicBool::new(false)), outbox: outbox.clone() },
             config,
             client_id,
@@ -166,7 +174,7 @@ impl RocketMqSource {
             mismatch: None,
             twin: None,
             queues: HashMap::new(),
-            queue_errors: BTreeMap::new(),
+            queue_errors: QueueErrors::default(),
             had_error: false,
             generations: 0,
             alarms: BinaryHeap::new(),
@@ -232,26 +240,6 @@ impl Member {
         }
     }
 
-    /// Returns the most severe error that keeps this member from reading all of its queues.
-    fn worst_error(&self) -> Option<SourceError> {
-        let member = self.twin.as_ref().or(self.outsiders.problem());
-        let of_whole = self.group.error().map(|error| SourceError::from(error.clone()));
-        let found =
-            of_whole.or_else(|| member.or_else(|| self.queue_errors.values().next()).cloned());
-        found.or_else(|| self.group.absent_broker().map(|error| error.clone().into()))
-    }
-
-    fn status(&self) -> SourceStatus {
-        match self.worst_error() {
-            Some(error) => SourceStatus::Trouble(error),
-            None if self.group.is_joining() => SourceStatus::Joining,
-            None => {
-                let problem = self.fetcher.stall().or_else(|| self.mismatch.clone());
-                problem.map_or(SourceStatus::Working, SourceStatus::Degraded)
-            }
-        }
-    }
-
     /// Sends the requests that are queued, and runs the timers that have expired.
     fn run_due(&mut self, now: Instant) {
         self.run_lock_calls();
@@ -259,6 +247,7 @@ impl Member {
         self.start_examinations();
         self.poll_ends(now);
         self.request_sample(now);
+        self.request_rosters(now);
         for step in self.group.steps(now) {
             self.send_step(step);
         }
@@ -281,6 +270,7 @@ impl Member {
             self.group.next_due(),
             self.offsets.next_due(),
             self.outsiders.next_due(),
+            self.rosters.next_due(),
             Some(self.fetcher.next_due()),
         ];
         timers.into_iter().flatten().min()

@@ -64,11 +64,20 @@ impl Member {
                 self.handle(incoming, Instant::now());
             }
             self.release_locks();
-            let done = self.offsets.committing().next().is_none() && !self.locks.is_releasing();
-            if done || Instant::now() >= deadline {
+            let mut until = deadline;
+            if self.offsets.committing().next().is_none() {
+                if !self.locks.is_releasing() {
+                    return;
+                }
+                // An unlock has a long timeout, which matters only to a member that locks again.
+                if let Some(sent_at) = self.locks.unlocks_sent_at() {
+                    until = until.min(after(sent_at, self.config.call_timeout));
+                }
+            }
+            if Instant::now() >= until {
                 return;
             }
-            if let Ok(incoming) = self.inbox.recv_deadline(deadline) {
+            if let Ok(incoming) = self.inbox.recv_deadline(until) {
                 self.handle(incoming, Instant::now());
             }
         }

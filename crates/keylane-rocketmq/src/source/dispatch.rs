@@ -8,6 +8,7 @@ use keylane_source::{QueueId, SourceEvent};
 use super::Member;
 use super::inbox::Incoming;
 use super::queue::Next;
+use super::status::Cause;
 use crate::Error;
 
 impl Member {
@@ -29,6 +30,11 @@ impl Member {
             }
             Incoming::MembersPolled { address, members } => {
                 self.group.members_polled(&address, members.as_deref(), now);
+            }
+            Incoming::Roster { broker, members } => {
+                if let Some(problem) = self.rosters.record(broker, members, now) {
+                    log::warn!("{problem}");
+                }
             }
             Incoming::End { queue, answer } => self.handle_end(queue, answer, now),
             Incoming::Members { topic, address, answer } => {
@@ -89,14 +95,15 @@ impl Member {
         self.offsets.handle_connection_loss();
     }
 
-    /// Updates the queue's error state after a response, and carries out its next action.
-    pub(super) fn apply_next(&mut self, id: QueueId, next: Next) {
+    /// Updates the queue's error state after a response, and carries out its next action. `cause`
+    /// classifies the error, if there is one.
+    pub(super) fn apply_next(&mut self, id: QueueId, next: Next, cause: Cause) {
         match &next {
             Next::Stale => {}
             Next::Trouble(SourceEvent::QueueError { error, .. }, _) => {
-                self.queue_errors.insert(id, error.clone());
+                self.queue_errors.insert(id, error.clone(), cause);
             }
-            _ => drop(self.queue_errors.remove(&id)),
+            _ => self.queue_errors.remove(id),
         }
         match next {
             Next::Go => self.schedule(id),

@@ -18,11 +18,12 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use keylane_source::{FetchLimits, Position, QueueId, SourceError, SourceEvent};
+use keylane_source::{FetchLimits, Position, QueueId, SourceEvent};
 
 use super::Member;
 use super::group::subscriptions::Subscriptions;
 use super::queue::{Generation, Next};
+use super::status::Cause;
 use crate::wire::body::SubscriptionData;
 use crate::wire::code::response;
 use crate::{Config, Error};
@@ -103,9 +104,9 @@ impl Fetcher {
         self.budgets.get(&queue.broker()).is_some_and(|budget| budget.is_slow(now))
     }
 
-    /// Returns an error while a lagging queue delivers nothing without an error of its own.
-    pub(super) fn stall(&self) -> Option<SourceError> {
-        self.stalls.problem().map(|text| SourceError::retryable(text.to_owned()))
+    /// Returns the problem while a lagging queue delivers nothing without an error of its own.
+    pub(super) fn stall(&self) -> Option<&str> {
+        self.stalls.problem()
     }
 
     pub(super) fn first_offset(&self, queue: QueueId) -> Option<Position> {
@@ -179,7 +180,7 @@ impl Member {
 
     /// Scans for lagging queues that deliver nothing. A queue with an error is reported already.
     fn check_stalls(&mut self, now: Instant) {
-        let healthy = self.queues.values().filter(|it| !self.queue_errors.contains_key(&it.id));
+        let healthy = self.queues.values().filter(|it| !self.queue_errors.contains(it.id));
         let lagging = healthy.filter_map(|queue| {
             let budget = self.fetcher.budgets.get(&queue.id.broker());
             let line_moved_at = budget.and_then(|budget| budget.line_moved_at(queue.id));
@@ -219,6 +220,7 @@ impl Member {
             _ => {}
         }
         let Some(queue) = self.queues.get_mut(&id) else { return };
+        let cause = Cause::of(answer.as_ref().err());
         let refused = answer.as_ref().err().and_then(Error::code);
         let next = queue.pulled(generation, answer, now.saturating_duration_since(sent), now);
         if let (Some(code), Next::Trouble(..)) = (refused, &next) {
@@ -236,7 +238,7 @@ impl Member {
                 _ => self.group.refresh_route(id.topic(), now),
             }
         }
-        self.apply_next(id, next);
+        self.apply_next(id, next, cause);
     }
 
     pub(crate) fn handle_window_pull(

@@ -24,6 +24,7 @@ use absent::Absent;
 use broker::Broker;
 use masters::{Masters, masterless};
 use proxy::Proxy;
+use timer::{RETRY_LONGEST, Timer};
 use writable::Writable;
 
 mod absent;
@@ -33,13 +34,13 @@ mod masters;
 pub(super) mod outsiders;
 mod proxy;
 mod requests;
+mod retention;
+pub(super) mod rosters;
 mod sampling;
 pub(super) mod subscriptions;
+mod timer;
 mod writable;
 
-/// The delay after the first failure. It doubles with each further failure, up to `RETRY_LONGEST`.
-const RETRY_FIRST: Duration = Duration::from_millis(250);
-const RETRY_LONGEST: Duration = Duration::from_secs(5);
 /// How often the route is refreshed while a master is missing or unreachable.
 const FAILOVER_POLL: Duration = Duration::from_secs(1);
 
@@ -98,50 +99,6 @@ struct Topic {
     allocated: bool,
     /// The error that keeps the route or the member list unknown, if any.
     error: Option<Error>,
-}
-
-/// Schedules a periodic request. The request is never due while its response is outstanding.
-#[derive(Debug, Default)]
-struct Timer {
-    at: Option<Instant>,
-    waiting: bool,
-    failures: u32,
-}
-
-impl Timer {
-    fn at(at: Instant) -> Self {
-        Self { at: Some(at), ..Self::default() }
-    }
-
-    /// Returns whether the request is due. If so, marks the request as in flight, and schedules the
-    /// next request after the interval `every`.
-    fn take(&mut self, now: Instant, every: Duration) -> bool {
-        if self.waiting || self.at.is_none_or(|at| at > now) {
-            return false;
-        }
-        (self.waiting, self.at) = (true, Some(now + every));
-        true
-    }
-
-    /// Makes the request due no later than `at`.
-    fn schedule_by(&mut self, at: Instant) {
-        self.at = Some(self.at.map_or(at, |known| known.min(at)));
-    }
-
-    fn succeeded(&mut self) {
-        (self.waiting, self.failures) = (false, 0);
-    }
-
-    fn failed(&mut self, now: Instant) {
-        let wait = RETRY_FIRST * 2u32.saturating_pow(self.failures.min(10));
-        self.waiting = false;
-        self.failures += 1;
-        self.schedule_by(now + wait.min(RETRY_LONGEST));
-    }
-
-    fn next(&self) -> Option<Instant> {
-        if self.waiting { None } else { self.at }
-    }
 }
 
 impl Topic {
@@ -251,6 +208,32 @@ impl Group {
         let routes = self.topics.values().filter_map(|topic| topic.route.as_deref());
         let mut masters = routes.flat_map(Route::masters);
         masters.any(|(name, address)| self.brokers.get(address).is_some_and(|it| it.reaches(name)))
+    }
+
+    /// Returns the name and address of each master of a subscribed topic that has no error.
+    pub(crate) fn working_brokers(&self) -> BTreeMap<&'static str, &str> {
+        let topics = self.topics.values().filter(|topic| !topic.is_retry);
+        let brokers = topics.filter_map(|topic| topic.route.as_deref()).flat_map(Route::brokers);
+        let working = brokers.filter_map(|(name, address)| {
+            let broker = self.brokers.get(address?)?;
+            (broker.trouble().is_none() && broker.reaches(name)).then_some((name, address?))
+        });
+        working.collect()
+    }
+
+    /// Returns whether the broker has left a topic's route, and may be down.
+    pub(crate) fn is_absent(&self, broker: &str) -> bool {
+        self.topics.values().any(|topic| topic.absent.contains(broker))
+    }
+
+    /// Returns whether the last request for the topic's route has failed.
+    pub(crate) fn is_route_failing(&self, topic: &str) -> bool {
+        self.topics.get(topic).is_some_and(|topic| topic.route_due.is_failing())
+    }
+
+    /// Returns whether the last heartbeat to this address has failed.
+    pub(crate) fn is_heartbeat_failing(&self, address: &str) -> bool {
+        self.brokers.get(address).is_some_and(|broker| broker.due.is_failing())
     }
 
     /// Returns whether the topic may have been created after this member started.
@@ -477,7 +460,7 @@ impl Group {
 
     /// Returns whether the heartbeat that registers this member at the broker is in flight.
     pub(crate) fn is_joining_at(&self, address: &str) -> bool {
-        self.brokers.get(address).is_some_and(|it| it.due.waiting && !it.knows_member())
+        self.brokers.get(address).is_some_and(|it| it.due.is_in_flight() && !it.knows_member())
     }
 
     /// Schedules a refresh of the topic's route, which may be out of date.
@@ -517,7 +500,7 @@ impl Group {
                 if let Err(error) = answer {
                     let error =
                         error.context(format_args!("members of the group that read {name}"));
-                    log::warn!("{error}");
+                    log_failure(&error, topic.members_due.is_failing());
                     topic.error = Some(error);
                 }
                 topic.members_due.failed(now);
@@ -539,6 +522,11 @@ impl Group {
         let twin = self.brokers.get_mut(address).is_some_and(|b| b.has_twin(listed, now));
         MembersOutcome::Allocated { queues, twin }
     }
+}
+
+/// Logs the failure of a periodic request. Only the first of a series is a warning.
+fn log_failure(error: &Error, is_repeated: bool) {
+    log::log!(if is_repeated { log::Level::Debug } else { log::Level::Warn }, "{error}");
 }
 
 #[cfg(test)]

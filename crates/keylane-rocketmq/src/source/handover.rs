@@ -31,6 +31,7 @@ use keylane_source::{
 };
 use parking_lot::Mutex;
 
+use super::locks::UnlockHolds;
 use super::{Member, random};
 use crate::client::now_ms;
 use crate::config::StateTopic;
@@ -69,6 +70,8 @@ mod writer;
 
 /// The maximum size of a commit's metadata in bytes, equal to Kafka's default.
 pub(super) const METADATA_MAX: usize = 4_096;
+/// The same for a queue's last commits. Its record stays within the 64 KiB that members read.
+pub(super) const FINAL_METADATA_MAX: usize = 48 << 10;
 const WARN_EVERY: Duration = Duration::from_secs(60);
 
 fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<(), SourceError> {
@@ -164,18 +167,20 @@ impl Handover {
         config: &Config,
         topic: &StateTopic,
         waker: SourceWaker,
+        holds: UnlockHolds,
     ) -> Result<Self, SourceError> {
         let mut locator = Locator::new(client.clone(), config, topic);
         let requests: Arc<dyn Requests> =
             Arc::new(Brokers::new(client.clone(), config.group.clone()));
         let writer = Writer::start(config, Arc::clone(&requests), move || locator.locate())?;
-        Self::with_writer(config, topic, waker, requests, writer)
+        Self::with_writer(config, topic, waker, holds, requests, writer)
     }
 
     fn with_writer(
         config: &Config,
         topic: &StateTopic,
         waker: SourceWaker,
+        holds: UnlockHolds,
         requests: Arc<dyn Requests>,
         writer: Writer,
     ) -> Result<Self, SourceError> {
@@ -186,7 +191,7 @@ impl Handover {
         let keeper = Mutex::new(keeper.with_streams(Streams::new(config)));
         let (is_unlocked, failed) = Default::default();
         let shared = Arc::new(Shared { keeper, waker, writer, is_unlocked, failed });
-        let context = Context::new(Arc::clone(&shared), requests, config, topic);
+        let context = Context::new(Arc::clone(&shared), holds, requests, config, topic);
         let workers = Pool::start(context, config.subscriptions[0].0.clone())?;
         let (polled, deferred, awaited, outage) = Default::default();
         Ok(Self { shared, workers, polled, deferred, awaited, holds_back, outage, warned_at: None })
@@ -245,6 +250,7 @@ impl Handover {
         let wait = if events.len() > before { Duration::ZERO } else { wait };
         let result = source.poll(limits, wait, &mut self.polled);
         self.watch_outage(source);
+        let is_failing = self.outage.lasting().is_some() || self.shared.writer.problem().is_some();
         let mut keeper = self.shared.keeper.lock();
         keeper.set_holds_back(self.holds_back.load(Ordering::Relaxed));
         // If a member without the state topic was listed, record that now instead of waiting for a
@@ -253,6 +259,7 @@ impl Handover {
         if std::mem::take(&mut source.has_listed_outsider) {
             keeper.set_outsider(true);
         }
+        source.record_state_topic(is_failing, keeper.has_outsider());
         for event in self.polled.drain(..) {
             match event {
                 // Drop a lookup result that the engine no longer waits for. Handling it would reset

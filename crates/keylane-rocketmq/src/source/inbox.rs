@@ -55,6 +55,11 @@ pub(crate) enum Incoming {
         address: String,
         members: Option<Vec<String>>,
     },
+    /// A broker's member list, requested to compare it with the other brokers' lists.
+    Roster {
+        broker: &'static str,
+        members: Option<Vec<String>>,
+    },
     End {
         queue: QueueId,
         answer: Result<Position, Error>,

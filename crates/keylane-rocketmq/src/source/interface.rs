@@ -9,7 +9,7 @@ use keylane_source::{
     SourceEvent, SourceStatus, SourceWaker,
 };
 
-use super::handover::{Handover, METADATA_MAX};
+use super::handover::{FINAL_METADATA_MAX, Handover, METADATA_MAX};
 use super::{Member, RocketMqSource};
 use crate::trace::Trace;
 
@@ -21,8 +21,9 @@ impl Source for RocketMqSource {
         events: &mut Vec<SourceEvent>,
     ) -> Result<(), SourceError> {
         if let (None, Some(topic)) = (&self.handover, &self.member.config.state_topic) {
-            let Member { client, config, .. } = &*self.member;
-            self.handover = Some(Box::new(Handover::start(client, config, topic, self.waker())?));
+            let Member { client, config, locks, .. } = &*self.member;
+            let handover = Handover::start(client, config, topic, self.waker(), locks.holds())?;
+            self.handover = Some(Box::new(handover));
         }
         let before = events.len();
         let result = match &mut self.handover {
@@ -97,10 +98,17 @@ impl Source for RocketMqSource {
         if is_storing { METADATA_MAX } else { 0 }
     }
 
+    fn final_metadata_max(&self) -> usize {
+        if self.metadata_max() > 0 { FINAL_METADATA_MAX } else { 0 }
+    }
+
     fn advice(&self, symptom: Symptom<'_>) -> Option<&'static str> {
         // The engine asks for a key-related fix only if it orders messages by the source's keys.
         if let (Symptom::NoKeys, Some(watch)) = (symptom, &self.queue_keys) {
             watch.mark_keys_used();
+        }
+        if matches!(symptom, Symptom::RefusedLock) && self.member.are_queues_kept() {
+            return Some("while the state topic's broker is away, members keep their queues");
         }
         super::advice::advice(&self.member.config, symptom)
     }
@@ -111,7 +119,8 @@ impl Source for RocketMqSource {
 
     fn confirm_end(&mut self) -> Result<bool, SourceError> {
         match self.member.group.missing_topic() {
-            None => Ok(true),
+            // A degraded member may be missing the queues of a broker that is down.
+            None => Ok(self.member.worst_error().is_none()),
             Some(topic) => Err(SourceError::retryable(format!(
                 "no name server knows topic {topic}: it does not exist, or its brokers are down"
             ))),

@@ -4,16 +4,19 @@
 //! | --- | --- |
 //! | [`table`] | which locks are held, and when one may be released |
 //! | [`names`] | the name under which locks are requested, so that another member with the same client id cannot share them |
+//! | [`holds`] | defers a release while another thread writes to the queue's broker |
 //! | [`requests`] | the requests, and their safety across a failover |
 
 use std::time::{Duration, Instant};
 
 use keylane_source::{QueueId, QueueLocks};
 
+pub(crate) use holds::UnlockHolds;
 use names::LockNames;
 use requests::LockRequest;
 use table::{LockCalls, LockTable};
 
+mod holds;
 mod names;
 pub(super) mod requests;
 mod table;
@@ -23,17 +26,24 @@ pub(super) struct Locks {
     calls: LockCalls,
     table: LockTable,
     names: LockNames,
+    holds: UnlockHolds,
     /// Lock requests that are deferred, because this member has not yet decided which client name
     /// to use for locks at their broker.
     unnamed: Vec<LockRequest>,
 }
 
 impl Locks {
-    pub(super) fn new(lease: Duration, configured_id: Option<String>, unique_id: String) -> Self {
+    pub(super) fn new(
+        lease: Duration,
+        configured_id: Option<String>,
+        unique_id: String,
+        holds: UnlockHolds,
+    ) -> Self {
         Self {
             calls: LockCalls::new(lease),
             table: LockTable::default(),
             names: LockNames::new(configured_id, unique_id),
+            holds,
             unnamed: Vec::new(),
         }
     }
@@ -41,6 +51,10 @@ impl Locks {
     /// Returns the interface through which the engine acquires and releases locks.
     pub(super) fn calls(&mut self) -> &mut dyn QueueLocks {
         &mut self.calls
+    }
+
+    pub(super) fn holds(&self) -> UnlockHolds {
+        self.holds.clone()
     }
 
     /// Returns whether the engine has ever requested a lock.
@@ -58,6 +72,11 @@ impl Locks {
 
     pub(super) fn is_releasing(&self) -> bool {
         self.table.has_pending_release()
+    }
+
+    /// Returns when the latest unlock was sent, if all pending releases are in flight.
+    pub(super) fn unlocks_sent_at(&self) -> Option<Instant> {
+        self.table.unlocks_sent_at()
     }
 
     pub(super) fn handle_disconnect(&mut self, address: &str) {

@@ -1,11 +1,11 @@
 //! Tests queue locks, and the order of a member's requests when it leaves.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use keylane_source::{LockReply, LockTag, QueueId, Source, SourceEvent};
+use keylane_source::{LockReply, LockTag, QueueId, SeekTo, Source, SourceEvent};
 
 use crate::broker::{Cluster, What};
-use crate::member::{Member, commit, config, queue};
+use crate::member::{self, Member, commit, config, queue};
 
 fn two_members() -> (Cluster, [QueueId; 2], Member, Member) {
     let cluster = Cluster::start(&["a"]);
@@ -179,4 +179,55 @@ fn leaving_keeps_to_its_time_and_leaves_even_if_the_commit_is_not_answered() {
     second.until_so("it has left", |_| {
         seen(&cluster, &[35]) == [35] && cluster.state().brokers["a"].members["g"].len() == 1
     });
+}
+
+#[test]
+fn a_late_unlock_does_not_free_the_next_lock() {
+    let cluster = member::cluster(1);
+    let own = queue("a", 0);
+    let timeout = Duration::from_millis(500);
+    let mut first = Member::join(config(&cluster).call_timeout(timeout).check_every(timeout / 10));
+    first.assigned(1);
+    // Its checks keep the connection alive while the unlock is late.
+    first.source.seek(own, SeekTo::Earliest);
+    assert_eq!(ask(&mut first, own), "held");
+    let served_at = Instant::now() + 3 * timeout;
+    cluster.fault("a", 42, 1, What::Slow(3 * timeout));
+    first.source.locks().unwrap().release(&[own]);
+    first.until_so("it is being released", |_| cluster.count("a", 42) == 1);
+    assert_eq!(ask(&mut first, own), "held");
+    first.until_so("the unlock has been served", |_| Instant::now() > served_at + timeout);
+    let locks = cluster.state().brokers["a"].locks.len();
+    assert_eq!(locks, 1);
+}
+
+#[test]
+fn a_close_waits_for_an_unlock_no_longer_than_for_other_requests() {
+    let cluster = member::cluster(1);
+    let mut member = Member::join(config(&cluster).call_timeout(Duration::from_millis(500)));
+    member.assigned(1);
+    assert_eq!(ask(&mut member, queue("a", 0)), "held");
+    cluster.fault("a", 42, 1, What::Ignore);
+    member.source.locks().unwrap().release(&[queue("a", 0)]);
+    let start = Instant::now();
+    _ = member.source.close(Duration::from_secs(60), &mut Vec::new());
+    assert!(start.elapsed() < Duration::from_secs(20), "the lease is 30 s");
+}
+
+#[test]
+fn an_expired_lock_is_released_unless_a_successor_could_have_the_same_id() {
+    let lease = Duration::from_secs(1);
+    for has_fixed_id in [false, true] {
+        let cluster = member::cluster(1);
+        let config = config(&cluster).lock_lease(lease);
+        let mut member =
+            Member::join(if has_fixed_id { config.client_id("pod-0") } else { config });
+        member.assigned(1);
+        assert_eq!(ask(&mut member, queue("a", 0)), "held");
+        std::thread::sleep(lease);
+        member.source.locks().unwrap().release(&[queue("a", 0)]);
+        member.close().1.unwrap();
+        let locks = cluster.state().brokers["a"].locks.len();
+        assert_eq!(locks, usize::from(has_fixed_id));
+    }
 }

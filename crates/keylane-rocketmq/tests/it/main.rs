@@ -12,6 +12,7 @@ mod client;
 mod conformance;
 mod copies;
 mod credentials;
+mod degraded;
 mod differential;
 mod engine;
 mod failover;

@@ -1,8 +1,10 @@
 //! `Config::state_topic` with the engine. Each queue has a stuck key, and finished messages behind
 //! it.
 
+mod away;
 mod key_rule;
 mod read_only;
+mod scattered;
 mod stream;
 mod trouble;
 

@@ -48,6 +48,10 @@ macro_rules! forward_source {
             self.$source.metadata_max()
         }
 
+        fn final_metadata_max(&self) -> usize {
+            self.$source.final_metadata_max()
+        }
+
         fn advice(&self, symptom: keylane::source::advice::Symptom<'_>) -> Option<&'static str> {
             self.$source.advice(symptom)
         }

@@ -182,6 +182,10 @@ impl Source for Gated {
         self.source.metadata_max()
     }
 
+    fn final_metadata_max(&self) -> usize {
+        self.source.final_metadata_max()
+    }
+
     fn advice(&self, symptom: keylane::source::advice::Symptom<'_>) -> Option<&'static str> {
         self.source.advice(symptom)
     }

@@ -71,14 +71,18 @@ impl Member {
             }
         };
         let is_proxy = self.group.is_proxy(&address);
+        let is_slow = permit.is_some() && self.fetcher.is_slow(queue, now);
+        // On a slow link, a first pull only finds the queue's end. A queue with a few live messages
+        // then need not wait until each lagging queue has had a full response.
+        let finds_end = is_slow && plan.is_first;
         let connection = match is_proxy {
             true => self.proxy_connection(queue, plan, &address),
             false if plan.window.is_some() => Connection::Bulk,
-            false if permit.is_some() && self.fetcher.is_slow(queue, now) => Connection::Bulk,
+            false if is_slow && !finds_end => Connection::Bulk,
             false => Connection::Shared,
         };
         let messages_max = match plan.window.and_then(|pull| pull.messages_max) {
-            _ if plan.is_check || (is_proxy && connection == Connection::Shared) => 1,
+            _ if plan.is_check || finds_end || (is_proxy && connection == Connection::Shared) => 1,
             window_max => self.config.pull_messages.min(window_max.unwrap_or(usize::MAX)),
         };
         let bytes_max = self.fetcher.limits.bytes.clamp(1, self.config.pull_bytes);

@@ -81,6 +81,8 @@ pub(crate) struct PullPlan {
     pub(crate) generation: Generation,
     /// Whether the pull only checks for an offset reset.
     pub(crate) is_check: bool,
+    /// Whether no pull of this reader has succeeded, so that the queue's end is unknown.
+    pub(crate) is_first: bool,
     /// Whether the pull may return a backlog: the queue has unread messages or heavy traffic, or
     /// its end is unknown.
     pub(crate) may_return_backlog: bool,
@@ -170,6 +172,7 @@ impl Reader {
             gaps: self.gaps,
             generation,
             is_check: false,
+            is_first: self.is_first_pull,
             may_return_backlog,
             verifies_access,
             window: None,
@@ -192,6 +195,8 @@ impl Reader {
         }
         match answer {
             Ok(Pulled::Found(_)) if was_rest => {}
+            // A first pull may have requested only one message, which predicts nothing.
+            Ok(Pulled::Found(found)) if self.is_first_pull && found.messages.len() <= 1 => {}
             Ok(Pulled::Found(found)) if self.has_more() => {
                 self.window.observe(self.next, found, sent, now);
             }
@@ -235,6 +240,7 @@ impl Reader {
             gaps: self.gaps,
             generation,
             is_check: false,
+            is_first: false,
             may_return_backlog: true,
             verifies_access,
             window: Some(pull),
@@ -331,6 +337,7 @@ impl Reader {
             gaps: self.gaps,
             generation,
             is_check: true,
+            is_first: false,
             may_return_backlog: false,
             verifies_access: false,
             window: None,

@@ -55,6 +55,10 @@ impl Absent {
         }
     }
 
+    pub(super) fn contains(&self, broker: &str) -> bool {
+        self.0.contains_key(broker)
+    }
+
     pub(super) fn problem(&self) -> Option<&Error> {
         self.0.values().find_map(|state| match state {
             State::Down(error) => Some(error),

@@ -1,9 +1,11 @@
 //! Assigns and revokes queues as the group's allocation changes.
 
 use std::collections::{HashMap, HashSet};
+use std::time::Instant;
 
 use keylane_source::{QueueId, SourceEvent};
 
+use super::retention::Retention;
 use crate::source::Member;
 use crate::source::inbox::LookUp;
 use crate::source::queue::Queue;
@@ -15,16 +17,27 @@ pub(crate) struct Assignment {
     allocated: HashMap<String, HashSet<QueueId>>,
     /// Queues that are allocated to this member, but that the engine has declined.
     declined: HashSet<QueueId>,
+    retention: Retention,
 }
 
 impl Member {
     /// Applies a topic's new allocation: revokes the queues that are not in it, and assigns the new
-    /// ones.
-    pub(crate) fn apply_allocation(&mut self, topic: &str, allocated: Vec<QueueId>) {
+    /// ones. `members` is the list that it was computed from.
+    pub(crate) fn apply_allocation(
+        &mut self,
+        topic: &str,
+        allocated: Vec<QueueId>,
+        members: Vec<String>,
+        now: Instant,
+    ) {
         let allocated: HashSet<QueueId> = allocated.into_iter().collect();
         self.assignment.declined.retain(|id| id.topic() != topic || allocated.contains(id));
         let mut gone: Vec<QueueId> = self.queues_of(topic, |q| !q.is_revoking());
         gone.retain(|id| !allocated.contains(id));
+        let is_absent = self.is_state_broker_absent();
+        if self.assignment.retention.keeps(topic, members, is_absent) {
+            gone.retain(|id| !(self.group.reaches(*id) && self.holds_lock(*id, now)));
+        }
         for id in gone {
             self.revoke(id);
         }
@@ -32,11 +45,34 @@ impl Member {
         self.assign_allocated(topic);
     }
 
+    /// Records the state topic's condition, which decides whether queues are [kept](Retention).
+    pub(crate) fn record_state_topic(&mut self, is_failing: bool, has_outsider: bool) {
+        let is_absent = is_failing && self.is_state_broker_absent();
+        if self.assignment.retention.update(is_failing, has_outsider, is_absent) {
+            self.group.notified(Instant::now());
+        }
+    }
+
+    /// Returns whether members keep their queues, because the state topic's broker is away.
+    pub(crate) fn are_queues_kept(&self) -> bool {
+        self.assignment.retention.is_active(self.is_state_broker_absent())
+    }
+
+    fn is_state_broker_absent(&self) -> bool {
+        let Some(topic) = &self.config.state_topic else { return false };
+        let Some(route) = self.client.cached_route(&topic.name) else { return false };
+        route
+            .readable()
+            .first()
+            .and_then(|it| it.broker())
+            .is_some_and(|it| self.group.is_absent(it))
+    }
+
     fn revoke(&mut self, id: QueueId) {
         let generation = self.next_generation();
         let Some(queue) = self.queues.get_mut(&id).filter(|it| !it.is_revoking()) else { return };
         self.offsets.cancel_seek(id);
-        self.queue_errors.remove(&id);
+        self.queue_errors.remove(id);
         if queue.is_known() {
             self.events.push_back(queue.revoke(generation));
         } else {
@@ -75,7 +111,7 @@ impl Member {
         }
         for id in lost {
             self.offsets.forget(id);
-            self.queue_errors.remove(&id);
+            self.queue_errors.remove(id);
             if self.queues.remove(&id).is_some_and(|queue| queue.is_known()) {
                 self.events.push_back(SourceEvent::Lost { queue: id });
             }
@@ -94,7 +130,7 @@ impl Member {
     pub(crate) fn release(&mut self, id: QueueId) {
         let Some(queue) = self.queues.remove(&id) else { return };
         self.offsets.forget(id);
-        self.queue_errors.remove(&id);
+        self.queue_errors.remove(id);
         if queue.is_revoking() {
             // The queue may have been allocated to this member again during its revocation.
             self.assign_allocated(id.topic());

@@ -6,7 +6,7 @@ use std::time::Instant;
 use keylane_source::{QueueId, SourceError};
 
 use super::subscriptions::{Comparison, Subscriptions, describe};
-use super::{MembersOutcome, Step};
+use super::{MembersOutcome, Step, log_failure};
 use crate::source::Member;
 use crate::source::inbox::Incoming;
 use crate::wire::body::{Connections, ConsumerData, HeartbeatData};
@@ -75,6 +75,7 @@ impl Member {
         answer: Result<Option<Route>, Error>,
         now: Instant,
     ) {
+        let was_failing = self.group.is_route_failing(topic);
         match self.group.handle_route(topic, answer, now) {
             Ok(false) => {}
             Ok(true) => {
@@ -82,7 +83,7 @@ impl Member {
                 self.clear_windows(|queue, _| queue.topic() == topic);
             }
             Err(error) if self.queues.is_empty() => self.errors.push_back(error.into()),
-            Err(error) => log::warn!("{error}"),
+            Err(error) => log_failure(&error, was_failing),
         }
         if let Some(route) = self.group.route(topic) {
             self.client.adopt_route(topic, route);
@@ -101,8 +102,10 @@ impl Member {
         let answer = answer.map(|is_proxy| self.group.set_proxy(address, is_proxy, now));
         let answer = answer.map_err(|error| error.context(format_args!("heartbeat to {address}")));
         match &answer {
-            Err(error) if self.queues.is_empty() => self.errors.push_back(error.clone().into()),
-            Err(error) => log::warn!("{error}"),
+            Err(error) if self.queues.is_empty() && !self.works_without(address) => {
+                self.errors.push_back(error.clone().into());
+            }
+            Err(error) => log_failure(error, self.group.is_heartbeat_failing(address)),
             Ok(()) => {}
         }
         if self.awaits_name(address) {
@@ -137,13 +140,34 @@ impl Member {
         if listed == 1 && !self.group.is_proxy(address) {
             self.locks.handle_listed_alone(address);
         }
+        let members = answer.clone().unwrap_or_default();
         match self.group.handle_members(topic, address, answer, now) {
             MembersOutcome::Allocated { queues, twin } => {
                 self.update_twin(address, twin);
-                self.apply_allocation(topic, queues);
+                self.apply_allocation(topic, queues, members, now);
             }
             MembersOutcome::Expelled => self.handle_expulsion(topic, address),
             MembersOutcome::Undecided => {}
+        }
+    }
+
+    /// Requests the member list of each broker, if a comparison is due. A proxy has only one list.
+    pub(crate) fn request_rosters(&mut self, now: Instant) {
+        if self.rosters.next_due().is_none_or(|due| now < due) {
+            return;
+        }
+        let mut brokers = self.group.working_brokers();
+        brokers.retain(|_, address| !self.group.is_proxy(address));
+        if brokers.len() < 2 {
+            brokers.clear();
+        }
+        self.rosters.start_round(brokers.len(), now);
+        for (broker, address) in brokers {
+            let request = request::members(&self.config.group);
+            let outbox = self.outbox.clone();
+            self.client.ask(address, request, reply::members, move |answer| {
+                let _ = outbox.send(Incoming::Roster { broker, members: answer.ok() });
+            });
         }
     }
 

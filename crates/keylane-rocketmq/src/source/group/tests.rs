@@ -1,3 +1,4 @@
+use super::timer::RETRY_FIRST;
 use super::*;
 use crate::wire::body::from_json;
 

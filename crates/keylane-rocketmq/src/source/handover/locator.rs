@@ -88,10 +88,14 @@ impl Locator {
             }
         }
         if route.brokers().count() > 1 {
+            let topic = &self.topic;
+            // A service keeps its rules in the topic too.
+            let loss = if self.neighbours.is_empty() { " (which deletes the rules)" } else { "" };
             log::warn!(
-                "the state topic {} is on several brokers, so messages can repeat when the first one \
-                 fails or returns; keep it on one broker",
-                self.topic
+                "the state topic {topic} is on several brokers, so messages can repeat when the \
+                 first one fails or returns; stop the group while it has no backlog, and run \
+                 `mqadmin deleteTopic -n NAME_SERVER -c CLUSTER -t {topic}`{loss} and \
+                 `mqadmin updateTopic -n NAME_SERVER -b BROKER_ADDRESS -t {topic} -r 1 -w 1`"
             );
         }
         self.client.adopt_route(&self.topic, Arc::clone(&route));

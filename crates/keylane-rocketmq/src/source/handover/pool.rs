@@ -11,7 +11,8 @@ use keylane_source::{QueueId, SourceError};
 use super::spawn;
 use super::worker::{Context, Job, Worker};
 
-const QUEUES_PER_WORKER: usize = 8;
+/// Each queue has its own worker up to this number. A worker makes one request at a time, so queues
+/// that share one wait for each other's round trips.
 const WORKERS_MAX: usize = 16;
 
 pub(super) struct Pool {
@@ -45,7 +46,7 @@ impl Pool {
         if let Some(index) = self.by_queue.get(&queue) {
             return *index;
         }
-        let wanted = self.by_queue.len() / QUEUES_PER_WORKER % WORKERS_MAX;
+        let wanted = self.by_queue.len() % WORKERS_MAX;
         if wanted == self.workers.len()
             && let Err(error) = self.add_worker(None)
         {

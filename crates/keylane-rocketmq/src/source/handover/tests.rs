@@ -70,20 +70,27 @@ impl Requests for Broker {
 }
 
 #[test]
-fn many_queues_do_not_wait_for_each_others_round_trips() {
+fn queues_do_not_wait_for_each_others_round_trips() {
+    expect_concurrent_lookups(4, 4);
+    expect_concurrent_lookups(256, 16);
+}
+
+fn expect_concurrent_lookups(queues: u32, expected: usize) {
     let broker = Arc::new(Broker::default());
     let (silence, requests) = (broker.silence.lock(), Arc::clone(&broker) as Arc<dyn Requests>);
     let config = Config::new(["127.0.0.1:1"], "g").subscribe("t", "*").state_topic("state");
     let writer =
         Writer::start(&config, Arc::clone(&requests), || Err(writer::no_response_error())).unwrap();
     let (topic, waker) = (config.state_topic.as_ref().unwrap(), SourceWaker::noop());
-    let mut handover = Handover::with_writer(&config, topic, waker, requests, writer).unwrap();
-    for queue in (0..256).map(|index| QueueId::on_broker("t", "a", index)) {
+    let mut handover =
+        Handover::with_writer(&config, topic, waker, UnlockHolds::new(|| ()), requests, writer)
+            .unwrap();
+    for queue in (0..queues).map(|index| QueueId::on_broker("t", "a", index)) {
         let event = SourceEvent::LookedUp { queue, committed: Committed::None };
         handover.shared.keeper.lock().observe(event);
     }
     handover.dispatch();
-    until("16 requests are in flight", || broker.state.lock().slot_reads == 16);
+    until("the requests are in flight", || broker.state.lock().slot_reads == expected);
     drop((silence, handover));
     until("the threads have ended", || Arc::strong_count(&broker) == 1);
 }

@@ -26,6 +26,7 @@ use super::{Shared, member_mark, millis};
 use crate::Config;
 use crate::client::now_ms;
 use crate::config::StateTopic;
+use crate::source::locks::UnlockHolds;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// If a check for members without the state topic fails, the next check waits this long. The delay
@@ -59,6 +60,7 @@ impl Job {
 /// request serves all workers.
 pub(super) struct Context {
     shared: Arc<Shared>,
+    holds: UnlockHolds,
     requests: Arc<dyn Requests>,
     group: String,
     topic: StateTopic,
@@ -87,6 +89,7 @@ struct Outsiders {
 impl Context {
     pub(super) fn new(
         shared: Arc<Shared>,
+        holds: UnlockHolds,
         requests: Arc<dyn Requests>,
         config: &Config,
         topic: &StateTopic,
@@ -95,6 +98,7 @@ impl Context {
             (config.group.clone(), topic.clone(), config.handover_max_age);
         Self {
             shared,
+            holds,
             requests,
             group,
             topic,
@@ -175,7 +179,10 @@ impl Worker {
     }
 
     fn seal(&self, queue: QueueId, token: Token, hint: Option<u64>) {
-        let Context { shared, requests, .. } = &*self.context;
+        let Context { shared, holds, requests, .. } = &*self.context;
+        // Take the hold before checking that the seal is wanted. Either the check sees that the
+        // queue was released, or the source thread sees the hold.
+        let hold = holds.hold(queue);
         let write = |slot, value| {
             let is_wanted = shared.keeper.lock().wants_seal(queue, token);
             if is_wanted { requests.write_slot(slot, value) } else { Ok(()) }
@@ -186,6 +193,7 @@ impl Worker {
         };
         let result = result.and_then(|value| write(token_slot(queue), value.into()));
         let result = result.map_err(|error| self.context.advise(&error));
+        drop(hold);
         shared.update(|keeper| keeper.sealed(queue, token, result));
     }
 

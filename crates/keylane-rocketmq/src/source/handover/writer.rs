@@ -17,8 +17,10 @@ use super::{random, spawn};
 use crate::{Config, Outgoing};
 
 const PROBE_EVERY: Duration = Duration::from_secs(1);
-/// The most records per batch, which keeps a batch below a quarter of a broker's default limit.
+/// The most records per batch.
 const BATCH: usize = 128;
+/// A batch ends once it has this many bytes, a quarter of a broker's default limit.
+const BATCH_BYTES: usize = 1 << 20;
 
 /// Where a record is stored.
 #[derive(Debug, Clone, Copy)]
@@ -104,8 +106,7 @@ impl Shared {
                 Err(RecvTimeoutError::Timeout) => continue,
                 Err(RecvTimeoutError::Disconnected) => return,
             };
-            let (messages, callbacks): (Vec<_>, Vec<_>) =
-                [first].into_iter().chain(inbox.try_iter()).take(BATCH).unzip();
+            let (messages, callbacks): (Vec<_>, Vec<_>) = batch(first, inbox).into_iter().unzip();
             let places = located.clone().and_then(|queue| self.append(queue, &messages));
             if let (Ok(_), Err(error)) = (&located, &places) {
                 (located, probe_at) = (Err(error.clone()), Instant::now());
@@ -134,6 +135,20 @@ impl Shared {
         let offsets = offsets.map_err(|error| unusable(queue, "written", &error))?;
         Ok(offsets.into_iter().map(|offset| Place { queue, offset }).collect())
     }
+}
+
+/// Returns `first` and the waiting records that fit into one request with it.
+fn batch(first: Entry, inbox: &Receiver<Entry>) -> Vec<Entry> {
+    let mut bytes = first.0.body().len();
+    let mut entries = vec![first];
+    while entries.len() < BATCH
+        && bytes < BATCH_BYTES
+        && let Ok(entry) = inbox.try_recv()
+    {
+        bytes += entry.0.body().len();
+        entries.push(entry);
+    }
+    entries
 }
 
 fn unusable(queue: QueueId, action: &str, error: &SourceError) -> SourceError {

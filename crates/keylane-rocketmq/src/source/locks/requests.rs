@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use keylane_source::{LockReply, LockTag, QueueId, SourceError, SourceEvent};
+use log::Level;
 
 use super::table::LockCall;
 use crate::Error;
@@ -236,23 +237,35 @@ impl Member {
     }
 
     pub(crate) fn release_locks(&mut self) {
-        let is_busy = |id| self.offsets.is_storing(id);
-        let queues = self.locks.table.take_releasable(is_busy);
+        let now = Instant::now();
+        let is_busy = |id| self.offsets.is_storing(id) || self.locks.holds.contains(id);
         let mut batches = Batches::default();
-        for queue in queues {
-            match self.master_of(queue) {
-                Ok(address) => batches.add(address, queue),
-                Err(error) => {
-                    let (queues, answer) = (vec![queue], Err(error));
-                    let _ = self.outbox.send(Incoming::Unlocked { queues, answer });
-                }
+        let mut masterless = Vec::new();
+        for (queue, granted_at) in self.locks.table.take_releasable(is_busy, now) {
+            // A successor with the same client id may hold an expired lock by now, and the broker
+            // compares only ids.
+            let is_valid = granted_at.is_some_and(|at| now < at + self.config.lock_lease);
+            if self.config.client_id.is_some() && !is_valid {
+                self.locks.table.record_unlock(queue);
+            } else if let Some(address) = self.group.master_of(queue) {
+                batches.add(address.to_owned(), queue);
+            } else {
+                masterless.push(queue);
             }
         }
+        if !masterless.is_empty() {
+            let answer = Err(Error::unreachable("their broker has no master at present"));
+            let _ = self.outbox.send(Incoming::Unlocked { queues: masterless, answer });
+        }
+        // An unlock that is served late would free this member's next lock on the queue. The queue
+        // is not locked again while the unlock is in flight, so wait for it as long as rule 1 waits
+        // after a lost connection.
+        let timeout = self.config.call_timeout.max(self.config.lock_lease);
         for (address, queues) in batches.into_requests() {
             let name = self.locks.names.for_release(&address);
             let request = request::unlock(&self.config.group, name, &queues);
             let outbox = self.outbox.clone();
-            self.client.ask(&address, request, reply::done, move |answer| {
+            self.client.ask_within(timeout, &address, request, reply::done, move |answer| {
                 let _ = outbox.send(Incoming::Unlocked { queues, answer });
             });
         }
@@ -265,7 +278,9 @@ impl Member {
         now: Instant,
     ) {
         if let Err(error) = answer {
-            log::warn!("unlock {queues:?}: {error}; the locks expire at the broker");
+            // The failure of a broker that is down has been logged already.
+            let level = if self.group.reaches(queues[0]) { Level::Warn } else { Level::Debug };
+            log::log!(level, "unlock {queues:?}: {error}; the locks expire at the broker");
         }
         for queue in queues {
             if let Some(tag) = self.locks.table.record_unlock(queue) {

@@ -66,10 +66,16 @@ struct Lock {
     /// The number of lock requests in flight.
     requests_in_flight: u32,
     wants_release: bool,
-    /// Whether an unlock request is in flight.
-    is_unlocking: bool,
+    /// When the unlock request was sent, while it is in flight.
+    unlock_sent_at: Option<Instant>,
     /// The tag of a lock request that waits for the unlock to complete.
     wanted: Option<LockTag>,
+}
+
+impl Lock {
+    fn is_unlocking(&self) -> bool {
+        self.unlock_sent_at.is_some()
+    }
 }
 
 impl LockTable {
@@ -78,9 +84,9 @@ impl LockTable {
     pub(crate) fn start_request(&mut self, queue: QueueId, tag: LockTag) -> bool {
         let lock = self.0.entry(queue).or_default();
         lock.wants_release = false;
-        lock.wanted = lock.is_unlocking.then_some(tag);
-        lock.requests_in_flight += u32::from(!lock.is_unlocking);
-        !lock.is_unlocking
+        lock.wanted = lock.is_unlocking().then_some(tag);
+        lock.requests_in_flight += u32::from(!lock.is_unlocking());
+        !lock.is_unlocking()
     }
 
     /// Records a request that restores a held lock, which the source sends on its own.
@@ -132,17 +138,22 @@ impl LockTable {
     pub(crate) fn release(&mut self, queue: QueueId) {
         if let Some(lock) = self.0.get_mut(&queue) {
             lock.wanted = None;
-            lock.wants_release = !lock.is_unlocking;
+            lock.wants_release = !lock.is_unlocking();
         }
     }
 
-    /// Returns the locks that can be released now. The caller must send their unlock requests.
-    pub(crate) fn take_releasable(&mut self, committing: impl Fn(QueueId) -> bool) -> Vec<QueueId> {
+    /// Returns the locks that can be released now, each with the time of its latest grant. The
+    /// caller must send their unlock requests, or [record](Self::record_unlock) them as done.
+    pub(crate) fn take_releasable(
+        &mut self,
+        is_busy: impl Fn(QueueId) -> bool,
+        now: Instant,
+    ) -> Vec<(QueueId, Option<Instant>)> {
         let mut queues = Vec::new();
         for (queue, lock) in &mut self.0 {
-            if lock.wants_release && lock.requests_in_flight == 0 && !committing(*queue) {
-                *lock = Lock { is_unlocking: true, ..Lock::default() };
-                queues.push(*queue);
+            if lock.wants_release && lock.requests_in_flight == 0 && !is_busy(*queue) {
+                queues.push((*queue, lock.granted_at));
+                *lock = Lock { unlock_sent_at: Some(now), ..Lock::default() };
             }
         }
         queues.sort();
@@ -155,9 +166,17 @@ impl LockTable {
         self.0.remove(&queue)?.wanted
     }
 
+    /// Returns when the latest unlock was sent, if all pending releases are in flight.
+    pub(crate) fn unlocks_sent_at(&self) -> Option<Instant> {
+        if self.0.values().any(|lock| lock.wants_release) {
+            return None;
+        }
+        self.0.values().filter_map(|lock| lock.unlock_sent_at).max()
+    }
+
     /// Returns whether any release is pending or in flight.
     pub(crate) fn has_pending_release(&self) -> bool {
-        self.0.values().any(|lock| lock.wants_release || lock.is_unlocking)
+        self.0.values().any(|lock| lock.wants_release || lock.is_unlocking())
     }
 }
 
@@ -179,6 +198,11 @@ mod tests {
     }
 
     const TAG: LockTag = LockTag(1);
+
+    fn releasable(locks: &mut LockTable, is_busy: bool) -> Vec<QueueId> {
+        let released = locks.take_releasable(|_| is_busy, Instant::now());
+        released.into_iter().map(|(queue, _)| queue).collect()
+    }
 
     fn ask(locks: &mut LockTable, granted: Result<bool, SourceError>) -> &'static str {
         locks.start_request(queue(0), TAG);
@@ -202,12 +226,12 @@ mod tests {
         ask(&mut locks, Ok(true));
         locks.start_request(queue(0), TAG);
         locks.release(queue(0));
-        assert!(locks.take_releasable(|_| false).is_empty(), "it is being asked for");
+        assert!(releasable(&mut locks, false).is_empty(), "it is being asked for");
         locks.record_response(queue(0), Instant::now(), Ok(true));
-        assert!(locks.take_releasable(|_| true).is_empty(), "its queue is being committed");
+        assert!(releasable(&mut locks, true).is_empty(), "its queue is being committed");
         assert!(locks.has_pending_release());
-        assert_eq!(locks.take_releasable(|_| false), [queue(0)]);
-        assert!(locks.take_releasable(|_| false).is_empty(), "once");
+        assert_eq!(releasable(&mut locks, false), [queue(0)]);
+        assert!(releasable(&mut locks, false).is_empty(), "once");
         assert!(locks.has_pending_release());
         assert_eq!(locks.record_unlock(queue(0)), None);
         assert!(!locks.has_pending_release());
@@ -218,7 +242,7 @@ mod tests {
         let mut locks = LockTable::default();
         ask(&mut locks, Ok(true));
         locks.release(queue(0));
-        assert_eq!(locks.take_releasable(|_| false), [queue(0)]);
+        assert_eq!(releasable(&mut locks, false), [queue(0)]);
         assert!(!locks.start_request(queue(0), TAG), "not while it is on its way back");
         assert_eq!(locks.record_unlock(queue(0)), Some(TAG), "but then");
         assert!(locks.start_request(queue(0), TAG));
@@ -228,7 +252,7 @@ mod tests {
         ));
 
         locks.release(queue(0));
-        assert_eq!(locks.take_releasable(|_| false), [queue(0)]);
+        assert_eq!(releasable(&mut locks, false), [queue(0)]);
         assert!(!locks.start_request(queue(0), TAG));
         locks.release(queue(0));
         assert_eq!(locks.record_unlock(queue(0)), None, "released meanwhile");
@@ -240,7 +264,7 @@ mod tests {
         let mut locks = LockTable::default();
         ask(&mut locks, Err(SourceError::retryable("no answer")));
         locks.release(queue(0));
-        assert_eq!(locks.take_releasable(|_| false), [queue(0)]);
+        assert_eq!(releasable(&mut locks, false), [queue(0)]);
     }
 
     #[test]
@@ -250,7 +274,7 @@ mod tests {
         locks.release(queue(0));
         locks.start_request(queue(0), TAG);
         locks.record_response(queue(0), Instant::now(), Ok(true));
-        assert!(locks.take_releasable(|_| false).is_empty());
+        assert!(releasable(&mut locks, false).is_empty());
     }
 
     #[test]

@@ -47,7 +47,8 @@ impl Member {
             Err(error) => Committed::Failed(error.into()),
         };
         let Some(known) = self.queues.get_mut(&queue) else { return };
-        known.committed = position.or(known.committed);
+        let previous = known.committed;
+        known.committed = position.or(previous);
         let event = match look_up {
             LookUp::First(generation) => known.assigned(generation, committed),
             LookUp::Again(generation) => known.looked_up(generation, committed),
@@ -55,6 +56,13 @@ impl Member {
         let Some(event) = event else { return };
         if let Some(position) = position {
             self.offsets.acknowledged.looked_up(queue, position);
+            // Do not resume at the previous offset instead: a new master may have reused it.
+            if let Some(previous) = previous.filter(|previous| position < *previous) {
+                log::warn!(
+                    "{queue}: the committed offset has gone back from {previous} to {position}, so \
+                     messages repeat; a new master has older offsets, or an operator has reset them"
+                );
+            }
         }
         self.events.push_back(event);
     }

@@ -9,6 +9,7 @@ use crate::Error;
 use crate::source::Member;
 use crate::source::inbox::Incoming;
 use crate::source::queue::{Generation, Next};
+use crate::source::status::Cause;
 use crate::wire::{reply, request};
 
 impl Member {
@@ -93,6 +94,7 @@ impl Member {
         now: Instant,
     ) {
         let Some(queue) = self.queues.get_mut(&id) else { return };
+        let cause = Cause::of(answer.as_ref().err());
         let next = match answer {
             Ok(_) if queue.generation() != generation => Next::Stale,
             Ok(position) => {
@@ -104,6 +106,6 @@ impl Member {
             }
             Err(error) => queue.seek_failed(generation, error.into(), now),
         };
-        self.apply_next(id, next);
+        self.apply_next(id, next, cause);
     }
 }

@@ -5,9 +5,9 @@ use keylane_rocketmq::KeyFrom;
 
 use super::*;
 
-const PAIRS: u64 = 2_500;
+const PAIRS: u64 = 20_000;
 
-/// A queue with too many gaps for a list of offsets.
+/// A queue with too many gaps for a list of offsets, even in its last commit.
 struct Backlog(Cluster);
 
 impl Backlog {
@@ -46,7 +46,7 @@ impl Backlog {
             offset if offset == last => Ok(sender.send(()).map(|()| Outcome::Done)?),
             _ => Ok(Outcome::Done),
         });
-        let member = builder(config).shards(1).in_flight_max(10_000).start(listener).unwrap();
+        let member = builder(config).shards(1).in_flight_max(50_000).start(listener).unwrap();
         until_so("the last message is handled", || ended.try_recv().is_ok());
         assert!(member.stop(STOP).unwrap().all_committed());
         downgrade_records(&self.0);

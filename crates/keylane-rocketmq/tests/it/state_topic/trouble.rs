@@ -319,3 +319,26 @@ fn a_service_holds_its_offset_back_while_it_may() {
     stop(member);
     assert_eq!(rig.repeats(), 0);
 }
+
+#[test]
+fn a_lock_is_released_only_after_the_write_of_its_token() {
+    let (rig, queue) = (Rig::new(), queue("a", 0));
+    let mut member = Member::join(rig.config.clone().call_timeout(STOP));
+    member.assigned(1);
+    member.source.locks().unwrap().acquire(&[queue], LockTag(1));
+    member.source.look_up_committed(queue);
+    member.until("lookup", |it| matches!(it, SourceEvent::LookedUp { .. }).then_some(()));
+    rig.cluster.state().seen.clear();
+    let is_token =
+        |code, fields: &HashMap<String, String>| code == 15 && fields["queueId"] == "1048576";
+    let slow = What::Slow(Duration::from_millis(500));
+    rig.cluster.trap(move |_, code, fields| is_token(code, fields).then(|| slow.clone()));
+    member.source.commit(Commit { metadata: "list".to_owned(), ..member::commit(queue, 2, 1) });
+    member.until_so("the token is being written", |_| {
+        rig.cluster.state().seen.iter().any(|(_, code, fields)| is_token(*code, fields))
+    });
+    member.source.locks().unwrap().release(&[queue]);
+    member.source.release(queue);
+    member.until_so("it is unlocked", |_| rig.cluster.count("a", 42) == 1);
+    assert!(rig.cluster.committed("a", "g", "t", 1 << 20).is_some());
+}

@@ -42,6 +42,26 @@ fn a_backlog_passes_a_narrow_link_once_and_keeps_its_locks() {
 }
 
 #[test]
+fn a_live_queue_does_not_wait_for_a_turn_of_every_lagging_queue() {
+    for topology in Topology::ALL {
+        let cluster = backlog(topology, 25, sized(8_000, 200));
+        on_broker(&cluster, |broker| broker.topics.get_mut("t").unwrap()[24].messages.truncate(1));
+        cluster.state().bandwidth = Some(1_000_000);
+        let config = config(&cluster).call_timeout(Duration::from_secs(3));
+        let mut member = reading(config, &queues(25));
+        let mut full_responses = 0;
+        loop {
+            let fetch = member.fetch();
+            if fetch.queue == queue("a", 24) {
+                break;
+            }
+            full_responses += usize::from(fetch.messages.len() > 1);
+        }
+        assert!(full_responses < 20, "{topology:?}: {full_responses}");
+    }
+}
+
+#[test]
 fn a_message_that_takes_longer_than_the_timeout_arrives() {
     for topology in Topology::ALL {
         let cluster = backlog(topology, 1, sized(1_000_000, 1));

@@ -23,7 +23,13 @@ fn start() -> (Arc<Broker>, Worker) {
     let (keeper, is_unlocked, failed) = Default::default();
     let shared =
         Arc::new(Shared { keeper, waker: SourceWaker::noop(), writer, is_unlocked, failed });
-    let context = Context::new(shared, requests, &config, config.state_topic.as_ref().unwrap());
+    let context = Context::new(
+        shared,
+        UnlockHolds::new(|| ()),
+        requests,
+        &config,
+        config.state_topic.as_ref().unwrap(),
+    );
     (broker, Worker::new(Arc::new(context)))
 }
 
