@@ -128,7 +128,7 @@ impl LinkListener for NoopListener {
     fn request(&self, _: &str, _: &Frame, _: Responder) -> bool {
         false
     }
-    fn disconnected(&self, _: &str, _: &Error) {}
+    fn disconnected(&self, _: &str, _: &Error, _: bool) {}
 }
 
 impl Client {

@@ -42,8 +42,9 @@ pub(crate) trait LinkListener: Send + Sync {
     /// unsupported and the broker expects a response, the link responds with an error.
     fn request(&self, address: &str, frame: &Frame, responder: Responder) -> bool;
 
-    /// Reports a lost connection. The calls in flight on it fail after this returns.
-    fn disconnected(&self, address: &str, error: &Error);
+    /// Reports a lost connection. The calls in flight on it fail after this returns. `was_working`
+    /// is whether the server had sent anything on it.
+    fn disconnected(&self, address: &str, error: &Error, was_working: bool);
 }
 
 /// Responds to one request of a broker, from any thread.
@@ -156,11 +157,14 @@ struct Shared {
 
 impl Shared {
     fn lost(&self, connection: ConnectionId, error: &Error) {
-        let waiting = self.calls.lock().disconnected(connection);
+        let mut calls = self.calls.lock();
+        let was_working = calls.working_connection().is_some();
+        let waiting = calls.disconnected(connection);
+        drop(calls);
         let Some(waiting) = waiting else { return };
         log::debug!("rocketmq {}: disconnected: {error}", self.address);
         // Notify the listener first, so that a retry knows that the broker may have restarted.
-        self.listen.disconnected(&self.address, error);
+        self.listen.disconnected(&self.address, error, was_working);
         for call in waiting {
             call.reply.complete(Err(error.clone()));
         }

@@ -19,7 +19,12 @@ impl Member {
         match incoming {
             Incoming::Woken => {}
             Incoming::Notified => self.group.notified(now),
-            Incoming::Disconnected { address, error } => {
+            Incoming::Disconnected { address, error, was_working } => {
+                // A connection that never worked is no news about the broker: an outage would
+                // otherwise restart the wait for its locks with each attempt to reconnect.
+                if was_working {
+                    self.group.suspect_lock_loss(&address, &error, now);
+                }
                 self.handle_disconnect(&address, error, now)
             }
             Incoming::OffsetsMoved { offsets } => self.offsets_moved(offsets),

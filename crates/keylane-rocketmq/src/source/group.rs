@@ -418,9 +418,15 @@ impl Group {
         true
     }
 
+    /// Records that the broker at this address may have lost its locks, or may still lose them.
+    pub(crate) fn suspect_lock_loss(&mut self, address: &str, error: &Error, now: Instant) {
+        for topic in self.topics.values_mut() {
+            topic.masters.disconnected(address, error, now);
+        }
+    }
+
     /// Handles a lost connection to a broker, which also ends the registration at that broker.
     pub(crate) fn disconnected(&mut self, address: &str, error: Error, now: Instant) {
-        self.topics.values_mut().for_each(|topic| topic.masters.disconnected(address, &error, now));
         if let Some(broker) = self.brokers.get_mut(address) {
             broker.disconnected(error, now);
         }

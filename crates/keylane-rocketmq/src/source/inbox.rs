@@ -30,6 +30,8 @@ pub(crate) enum Incoming {
     Disconnected {
         address: String,
         error: Error,
+        /// Whether the broker had sent anything on that connection.
+        was_working: bool,
     },
     /// An operator has reset the group's offsets. Brokers before 5.2 leave it to the members to
     /// store the new offsets.
@@ -229,9 +231,9 @@ impl LinkListener for RequestHandler {
         true
     }
 
-    fn disconnected(&self, address: &str, error: &Error) {
+    fn disconnected(&self, address: &str, error: &Error, was_working: bool) {
         let (address, error) = (address.to_owned(), error.clone());
-        let _ = self.outbox.send(Incoming::Disconnected { address, error });
+        let _ = self.outbox.send(Incoming::Disconnected { address, error, was_working });
     }
 }
 

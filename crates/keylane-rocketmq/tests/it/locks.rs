@@ -231,3 +231,27 @@ fn an_expired_lock_is_released_unless_a_successor_could_have_the_same_id() {
         assert_eq!(locks, usize::from(has_fixed_id));
     }
 }
+
+#[test]
+fn after_a_long_hang_a_lock_waits_only_for_an_unlock_that_the_broker_may_still_serve() {
+    for has_unlocked in [false, true] {
+        let cluster = member::cluster(2);
+        let (timeout, lease) = (Duration::from_millis(500), Duration::from_secs(3));
+        let config = config(&cluster).call_timeout(timeout).heartbeat_every(timeout);
+        let mut member = Member::join(config.lock_lease(lease));
+        member.assigned(2);
+        assert_eq!(ask(&mut member, queue("a", 0)), "held");
+        cluster.hangs("a");
+        member.until_so("it has noticed", |member| member.status() != "working");
+        let noticed = Instant::now();
+        member.until_so("a lease has passed", |_| noticed.elapsed() > lease + timeout);
+        if has_unlocked {
+            member.source.locks().unwrap().release(&[queue("a", 0)]);
+            let connections = cluster.connections();
+            member.until_so("the unlock has failed", |_| cluster.connections() > connections + 1);
+        }
+        cluster.goes_on("a");
+        member.until_so("it is back", |member| member.status() == "working");
+        assert_eq!(ask(&mut member, queue("a", 0)), if has_unlocked { "failed" } else { "held" });
+    }
+}

@@ -3,7 +3,8 @@
 //! Brokers keep locks in memory. A new or restarted master grants any lock, although the previous
 //! holder trusts that lock for up to one more lease. Therefore:
 //!
-//! 1. For one lease after a master change or a lost connection, a member only renews locks.
+//! 1. For one lease after a master change or the loss of a working connection, a member only renews
+//!    locks.
 //! 2. A member restores its locks as soon as it joins a broker. That locks out the members that do
 //!    not follow rule 1: Java clients, and members that started after the failover.
 //! 3. A demoted master still grants locks. So each renewal refreshes the route, and a grant counts
@@ -278,6 +279,12 @@ impl Member {
         now: Instant,
     ) {
         if let Err(error) = answer {
+            // A hung broker serves the unlock when it resumes, even from a closed connection.
+            if error.is_unreachable()
+                && let Ok(address) = self.master_of(queues[0])
+            {
+                self.group.suspect_lock_loss(&address, &error, now);
+            }
             // The failure of a broker that is down has been logged already.
             let level = if self.group.reaches(queues[0]) { Level::Warn } else { Level::Debug };
             log::log!(level, "unlock {queues:?}: {error}; the locks expire at the broker");
