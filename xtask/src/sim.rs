@@ -49,6 +49,10 @@ pub(crate) struct SimFlags {
     /// Runs a service and the forwarder through incidents, and judges their healthy messages
     #[arg(long, conflicts_with_all = ["corpus", "schedule", "downstream"])]
     pub(crate) incidents: bool,
+    /// Checks when messages are given up, in the histories of one shard; a seed is a history's number
+    #[arg(long, conflicts_with_all = ["corpus", "schedule", "downstream", "incidents"])]
+    #[arg(conflicts_with_all = ["plain_loop", "goals"], requires = "seed")]
+    pub(crate) histories: bool,
     /// Compares the defaults with a plain task-per-key loop [default: 1,000 seeds]
     #[arg(long, conflicts_with_all = ["minutes", "corpus", "schedule", "downstream", "incidents"])]
     pub(crate) plain_loop: bool,
@@ -93,6 +97,7 @@ pub(crate) fn run(flags: &SimFlags) -> Ended {
         return finish(command, FOUND);
     }
     command.args(flags.incidents.then_some("--incidents"));
+    command.args(flags.histories.then_some("--histories"));
     command.args(["--seed", &flags.seed.unwrap_or_else(xtask::random_seed).to_string()]);
     let minutes = match (flags.minutes, flags.seed, flags.seeds) {
         (None, None, None) => Some(1),

@@ -13,6 +13,8 @@ const SEEDS: u64 = 1_000;
 /// The number of seeds with incidents in the short form. The first seeds select the fixed
 /// scenarios.
 const INCIDENT_SEEDS: u64 = 200;
+/// The number of histories of up to four steps, which take about 15 s on one core.
+const HISTORIES: u64 = 58_800;
 /// The number of seeds on which the release check compares the engine with the plain task-per-key
 /// loop.
 const RELEASE_LOOP_SEEDS: u64 = 200;
@@ -31,6 +33,8 @@ pub(super) fn run(depth: Depth) -> Ended<Done> {
             let (seed, seeds) = (Some(1), Some(seeds * factor));
             simulate(&SimFlags { seed, seeds, incidents, ..SimFlags::default() })
         });
+    let (seed, seeds) = (Some(0), Some(HISTORIES));
+    let histories = simulate(&SimFlags { seed, seeds, histories: true, ..SimFlags::default() });
     let targets = match service_seeds {
         None => {
             let downstream = simulate(&SimFlags { downstream: true, ..SimFlags::default() });
@@ -40,7 +44,7 @@ pub(super) fn run(depth: Depth) -> Ended<Done> {
             check_targets(check_downstream(seeds, "", Baseline::Compare), PLAIN_LOOP_SEEDS)
         }
     };
-    fixed.and(targets).map(|()| Done::Passed)
+    fixed.and(histories).and(targets).map(|()| Done::Passed)
 }
 
 /// Runs the cheaper performance checks of the long form.

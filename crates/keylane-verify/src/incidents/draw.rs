@@ -49,6 +49,8 @@ impl Scenario {
             length: Duration::ZERO,
             give_up_after: None,
             rebalance_every: None,
+            has_decodable: false,
+            lag: Duration::ZERO,
             options: None,
             incidents: Vec::new(),
         };
@@ -79,12 +81,31 @@ impl Scenario {
             let flaky = time.start..time.start + variant.time(SECOND, 8 * SECOND);
             scenario.make_outage_gradual(flaky, variant.pick(&[7, 15, 25]) * SECOND);
         }
+        scenario.vary_refusals(&mut Random::new(seed ^ 0x0DEC));
         let ends = scenario.incidents.iter().map(|incident| match incident.time.end {
             NEVER => incident.time.start + 20 * SECOND,
             end => end,
         });
         scenario.length = ends.max().unwrap_or_default() + RECOVERY + 20 * SECOND;
         scenario
+    }
+
+    /// Draws what decides the fate of malformed and rejected messages.
+    fn vary_refusals(&mut self, random: &mut Random) {
+        self.has_decodable = random.chance(0.7);
+        if self.queues > 1 && random.chance(0.4) {
+            self.lag = random.pick(&[10, 3_600]) * SECOND;
+        }
+        for incident in self.incidents.iter_mut().filter(|incident| incident.who == Who::All) {
+            let others = match incident.what {
+                What::Undecodable => [What::LacksColumn, What::Invalid { is_rejected: false }],
+                What::Rejects => [What::LacksColumn, What::Invalid { is_rejected: true }],
+                _ => continue,
+            };
+            if random.chance(0.6) {
+                incident.what = random.pick(&others);
+            }
+        }
     }
 
     fn draw_incident(&mut self, random: &mut Random) {

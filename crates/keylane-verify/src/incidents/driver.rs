@@ -14,6 +14,7 @@ use super::sample::Sample;
 use super::scenario::{Incident, SECOND, Scenario, What, Who};
 use super::world::{EPOCH, SharedWorld, World};
 use crate::config::{Effect, Rule, Subject};
+use crate::health::ProblemKind;
 use crate::pipeline::pull::crashes::{Isolation, MarkStore};
 use crate::rig::{Abandoned, Capacity, Endpoint, Group, MemberSetup};
 use crate::sim::random::Random;
@@ -221,6 +222,15 @@ impl Driver {
     fn sample(&mut self, now: Duration) {
         let Some(Process { group, .. }) = &mut self.process else { return };
         let sample = Sample::take(&group.member(0).parts.source_loop, self.start, now);
+        // The operator lifts the budget once health names that command, and the causes are gone.
+        let is_over = |incident: &Incident| incident.is_permanent() || incident.time.end <= now;
+        if sample.has(ProblemKind::DeadLetterBudget)
+            && self.scenario.has(|incident| matches!(incident.what, What::Invalid { .. }))
+            && self.scenario.incidents.iter().all(is_over)
+        {
+            let keys = group.member(0).parts.source_loop.lift_budget();
+            self.world.0.lock().note(format!("the operator lifts the budget: {keys:?}"));
+        }
         self.world.0.lock().samples.push(sample);
     }
 }

@@ -38,6 +38,10 @@ const EXAMPLES: &[fn() -> Scenario] = &[
     outage_through_rebalances,
     rebalance_delays_the_crash_mark,
     gradual_outage_through_rebalances,
+    missing_column_beside_a_lagging_queue,
+    invalid_messages_on_every_key,
+    rejected_messages_on_every_key,
+    invalid_run_beside_healthy_traffic,
 ];
 
 /// Returns the fixed scenario of this seed, if it has one. The fixed scenarios are numbered from 1.
@@ -62,6 +66,8 @@ pub(super) fn service(incidents: impl IntoIterator<Item = Incident>) -> Scenario
         length: 140 * SECOND,
         give_up_after: None,
         rebalance_every: None,
+        has_decodable: false,
+        lag: Duration::ZERO,
         options: None,
         incidents: incidents.into_iter().collect(),
     }
@@ -229,6 +235,27 @@ fn gradual_outage_through_rebalances() -> Scenario {
 
 fn outage_through_rebalances() -> Scenario {
     with_rebalances(Incident::new(What::Fails, Who::All, 14..100))
+}
+
+fn missing_column_beside_a_lagging_queue() -> Scenario {
+    let incidents = [Incident::new(What::LacksColumn, Who::All, 10..40)];
+    Scenario { has_decodable: true, lag: 3_600 * SECOND, ..service(incidents) }
+}
+
+fn invalid_messages_on_every_key() -> Scenario {
+    let incidents = [Incident::new(What::Invalid { is_rejected: false }, Who::All, 10..40)];
+    Scenario { has_decodable: true, keys: 20, ..service(incidents) }
+}
+
+fn rejected_messages_on_every_key() -> Scenario {
+    let incidents = [Incident::new(What::Invalid { is_rejected: true }, Who::All, 10..40)];
+    Scenario { has_decodable: true, keys: 20, ..forwarder(incidents) }
+}
+
+/// A thousand undecodable messages share one lane. Without `decodable`, only the successes of the
+/// other keys can release them.
+fn invalid_run_beside_healthy_traffic() -> Scenario {
+    service([Incident::new(What::Undecodable, Who::All, 10..45)])
 }
 
 fn entities_are_not_found() -> Scenario {

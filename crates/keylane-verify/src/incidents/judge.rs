@@ -53,7 +53,7 @@ pub(super) fn compare(scenario: &Scenario, run: &World, control: &World) -> Verd
         let is_concerned = scenario.has(|incident| concerns(incident, record))
             || stragglers.contains(&record.tenant)
             || delayed_keys.contains(&(record.tenant, record.key));
-        !record.is_undecodable && !is_concerned && Some((record.tenant, record.key)) != fatal_key
+        !record.is_invalid() && !is_concerned && Some((record.tenant, record.key)) != fatal_key
     };
     let pairs = run.records.iter().zip(&control.records).filter(|(record, _)| is_healthy(record));
     let healthy = pairs.filter_map(|(record, other)| Some((record, other.succeeded_at?))).collect();
@@ -64,6 +64,7 @@ pub(super) fn compare(scenario: &Scenario, run: &World, control: &World) -> Verd
     judge.keeps_healthy_messages().map_err(|what| format!("Kept: {what}"))?;
     judge.gives_up_one_burst().map_err(|what| format!("Kept: {what}"))?;
     judge.gives_up_stray_malformed_messages().map_err(|what| format!("Kept: {what}"))?;
+    judge.clears_invalid_messages().map_err(|what| format!("Kept: {what}"))?;
     judge.gives_up_on_who_has_left().map_err(|what| format!("Kept: {what}"))?;
     judge.sets_the_fatal_message_aside().map_err(|what| format!("Kept: {what}"))?;
     judge.keeps_the_throughput().map_err(|what| format!("Served: {what}"))?;
@@ -115,7 +116,9 @@ fn names(sample: &Sample, incident: &Incident) -> bool {
         What::Kill | What::Fatal { .. } => &[ProblemKind::CrashIsolation],
         What::CutOff | What::LongRebalance => &[ProblemKind::Queue],
         What::Handover => &[ProblemKind::Queue, ProblemKind::Handover],
-        What::Undecodable => &[ProblemKind::DeadLetterBudget],
+        What::Undecodable | What::LacksColumn | What::Invalid { .. } => {
+            &[ProblemKind::DeadLetterBudget]
+        }
         _ => &[],
     };
     incident.time.start <= sample.time && kinds.iter().any(|kind| sample.has(*kind))
@@ -164,24 +167,29 @@ impl Judge<'_> {
     fn keeps_healthy_messages(&self) -> Verdict {
         let may_go = |record: &Record| {
             let was_rejected =
-                self.scenario.has(|it| it.what == What::Rejects) && record.failures > 0;
+                self.scenario.has(|it| matches!(it.what, What::Rejects | What::LacksColumn))
+                    && record.failures > 0;
             // If the scenario has a short `give_up_after`, an ordinary incident can last longer
             // than that, so a message that has failed may be dead-lettered.
             let has_outlasted = self.scenario.give_up_after.is_some()
                 && record.failures > 0
                 && !self.scenario.has_gradual_outage();
             let is_gone = self.scenario.has(|it| it.is_permanent() && it.who.covers(record));
-            record.is_undecodable || record.is_fatal || was_rejected || has_outlasted || is_gone
+            record.is_invalid() || record.is_fatal || was_rejected || has_outlasted || is_gone
         };
         let lost = self.run.records.iter().find(|it| it.dead_lettered_at.is_some() && !may_go(it));
         ensure(lost.is_none(), || format!("{lost:?} is dead-lettered"))
     }
 
-    /// Checks that, while all messages are rejected or undecodable, each process dead-letters at
+    /// Checks that, while all messages are rejected or malformed, each process dead-letters at
     /// most the burst size of the dead-letter budget.
     fn gives_up_one_burst(&self) -> Verdict {
         let is_general = |it: &&Incident| {
-            it.who == Who::All && matches!(it.what, What::Rejects | What::Undecodable)
+            it.who == Who::All
+                && matches!(
+                    it.what,
+                    What::Rejects | What::Undecodable | What::LacksColumn | What::Invalid { .. }
+                )
         };
         for incident in self.scenario.incidents.iter().filter(is_general) {
             let successes = self.run.records.iter().filter_map(|record| record.succeeded_at);
@@ -191,25 +199,43 @@ impl Judge<'_> {
             let gone = self.run.records.iter().filter(|record| {
                 // Do not count an undecodable message if a later message has succeeded, because the
                 // engine may then dead-letter it beyond the burst.
-                let is_stray = record.is_undecodable && record.arrival <= quiet.start;
+                let is_stray = record.is_invalid() && record.arrival <= quiet.start;
                 !is_stray
+                    && !self.is_outdated(record)
                     && !record.is_fatal
                     && record.dead_lettered_at.is_some_and(|at| quiet.contains(&at))
             });
             let gone = gone.count();
             let starts = 1 + self.run.starts.iter().filter(|start| quiet.contains(start)).count();
             ensure(gone <= BURST * starts, || {
-                format!("{gone} messages are dead-lettered in {quiet:.1?}, while nothing succeeds")
+                let repeated = self.run.repeated_successes.iter().filter(|at| quiet.contains(at));
+                format!(
+                    "{gone} messages are dead-lettered in {quiet:.1?}, while only {} redelivered messages succeed",
+                    repeated.count()
+                )
             })?;
         }
         Ok(())
+    }
+
+    /// Returns whether `decodable` has shown a dead letter to be invalid: it rejects the message, and
+    /// a later message of the queue that it accepts had arrived.
+    fn is_outdated(&self, record: &Record) -> bool {
+        let is_proof = |later: &Record| {
+            (later.queue == record.queue && later.offset > record.offset)
+                && !later.is_undecodable
+                && Some(later.arrival) <= record.dead_lettered_at
+        };
+        self.scenario.has_decodable
+            && record.is_undecodable
+            && self.run.records.iter().any(is_proof)
     }
 
     fn gives_up_stray_malformed_messages(&self) -> Verdict {
         let most = 5 * SECOND + 4 * self.scenario.latency;
         for (record, other) in self.run.records.iter().zip(&self.control.records) {
             let due = other.succeeded_at.unwrap_or(self.scenario.length) + most;
-            let is_stray = record.is_undecodable && !self.is_disturbed(record.arrival..due);
+            let is_stray = record.is_invalid() && !self.is_disturbed(record.arrival..due);
             let is_late =
                 due < self.scenario.length && record.dead_lettered_at.is_none_or(|at| at > due);
             ensure(!(is_stray && is_late), || {
@@ -217,6 +243,15 @@ impl Judge<'_> {
             })?;
         }
         Ok(())
+    }
+
+    /// Checks that a run of invalid messages is gone by the end, if every incident ends. Only
+    /// [`What::Invalid`] has an operator.
+    fn clears_invalid_messages(&self) -> Verdict {
+        let left = self.run.records.iter().find(|it| it.is_invalid() && it.finished_at().is_none());
+        ensure(left.is_none() || self.scenario.has(Incident::is_permanent), || {
+            format!("{left:?} is invalid, and still there at the end")
+        })
     }
 
     /// Checks that the messages of a tenant or key are dead-lettered after `give_up_after`, if that
@@ -234,7 +269,7 @@ impl Judge<'_> {
             let is_due = |record: &&Record| {
                 let is_failing = incident.who.covers(record)
                     && record.succeeded_at.is_none()
-                    && !record.is_undecodable;
+                    && !record.is_invalid();
                 is_failing && record.arrival.max(incident.time.start) + limit < self.scenario.length
             };
             let due = self.run.records.iter().filter(is_due);
@@ -461,7 +496,7 @@ impl Judge<'_> {
             };
             record.failures > 0
                 && record.finished_at().is_none()
-                && !record.is_undecodable
+                && !record.is_invalid()
                 && self.scenario.incidents.iter().all(is_over)
         });
         ensure(stuck.is_none(), || format!("{stuck:?} has failed, and is never finished"))?;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use keylane_source::Message;
 
 use super::scenario::{Product, Scenario};
+use super::world::UNDECODABLE;
 use crate::config::{Adaptive, CircuitBreaker, Config, CrashIsolation, DeadLetterBudget, Tenants};
 use crate::sim::random::Random;
 
@@ -36,6 +37,9 @@ impl Options {
         let config = &mut options.config;
         config.rules = Some(Vec::new());
         config.failure.give_up_after = scenario.give_up_after.or(config.failure.give_up_after);
+        if scenario.has_decodable {
+            config.decodable = Some(Arc::new(|message| message.payload() != Some(UNDECODABLE)));
+        }
         if scenario.tenants > 0 {
             let tenant = |message: &Message| Ok(message.key_bytes().map(|key| key.slice(..4)));
             config.tenants =

@@ -61,6 +61,7 @@ impl Receiver {
             | What::Slow(_)
             | What::Throttles(_)
             | What::Unavailable(_)
+            | What::LacksColumn
             | What::Rejects) => Some(what),
             _ => None,
         })
@@ -125,7 +126,7 @@ impl Application for Receiver {
         for message in messages {
             let record = &world.records[world.number(message.queue(), message.offset()) as usize];
             let own = match self.incident(record, world.now, instance) {
-                _ if record.is_undecodable => MS,
+                _ if record.is_invalid() => MS,
                 Some(What::Hangs(_)) if self.scenario.is_async() => NEVER,
                 Some(What::Hangs(time) | What::Slow(time)) => time,
                 Some(_) => MS,
@@ -167,12 +168,17 @@ impl Application for Receiver {
         if !matches!(incident, Some(What::Hangs(_) | What::Slow(_))) {
             world.known_slow.remove(&record.tenant);
         }
-        let handled = match incident {
+        let handled = match record.invalid.or(incident) {
             _ if record.is_undecodable => Ok(Outcome::Malformed("not JSON".to_owned())),
             Some(What::Fails | What::Hangs(_)) => Err("HTTP 500".into()),
             Some(What::Throttles(delay)) => Ok(Outcome::HoldTenant(delay)),
             Some(What::Unavailable(delay)) => Ok(Outcome::unavailable("HTTP 503", delay)),
-            Some(What::Rejects) => Ok(Outcome::Reject("HTTP 400".to_owned())),
+            Some(What::LacksColumn | What::Invalid { is_rejected: false }) => {
+                Ok(Outcome::Malformed("no such column".to_owned()))
+            }
+            Some(What::Rejects | What::Invalid { is_rejected: true }) => {
+                Ok(Outcome::Reject("HTTP 400".to_owned()))
+            }
             _ => Ok(Outcome::Done),
         };
         if !matches!(handled, Ok(Outcome::Done)) {

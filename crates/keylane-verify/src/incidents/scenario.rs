@@ -45,6 +45,10 @@ pub(super) struct Scenario {
     pub(super) give_up_after: Option<Duration>,
     /// The interval at which the queues are revoked and return to the same process.
     pub(super) rebalance_every: Option<Duration>,
+    /// Whether the consumer has the option `decodable`, as every service does.
+    pub(super) has_decodable: bool,
+    /// How far the first queue lags behind the others: its messages are this much older.
+    pub(super) lag: Duration,
     /// Further options, for the fixed scenarios.
     pub(super) options: Option<fn(&mut Config)>,
     pub(super) incidents: Vec<Incident>,
@@ -94,6 +98,11 @@ pub(super) enum What {
     Rejects,
     /// Messages that arrive during the incident cannot be decoded, and so have no key or tenant.
     Undecodable,
+    /// Every call finds its message malformed, as while a column awaits its migration.
+    LacksColumn,
+    /// Messages that arrive during the incident decode and have their keys, but are always
+    /// malformed or always rejected. Afterwards, an operator lifts the budget if health asks for it.
+    Invalid { is_rejected: bool },
     /// This many extra messages arrive at once, each with its own key.
     Floods(u32),
     /// The first message that arrives during the incident aborts the process.

@@ -20,6 +20,8 @@ pub(super) const TAIL: Duration = Duration::from_secs(10);
 /// The Unix time of the start of a run.
 pub(super) const EPOCH: Duration = Duration::from_secs(1_700_000_000);
 
+pub(super) const UNDECODABLE: &[u8] = b"?";
+
 /// A message and its history.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Record {
@@ -30,7 +32,11 @@ pub(super) struct Record {
     pub(super) arrival: Duration,
     pub(super) queue: u32,
     pub(super) offset: u64,
+    /// How much older than its arrival the message is.
+    pub(super) lag: Duration,
     pub(super) is_undecodable: bool,
+    /// The incident that has made the message invalid although it decodes.
+    pub(super) invalid: Option<What>,
     pub(super) is_fatal: bool,
     /// When the message's first successful call ended.
     pub(super) succeeded_at: Option<Duration>,
@@ -48,19 +54,24 @@ impl Record {
         Random::new(u64::from(self.tenant) << 32 | u64::from(self.key)).number()
     }
 
+    /// Returns whether no call of the message can succeed.
+    pub(super) fn is_invalid(&self) -> bool {
+        self.is_undecodable || self.invalid.is_some()
+    }
+
     pub(super) fn finished_at(&self) -> Option<Duration> {
         self.succeeded_at.or(self.dead_lettered_at)
     }
 
     pub(super) fn message(&self, queue: QueueId) -> Message {
         let offset = Offset::new(self.offset).expect("few messages");
-        let timestamp = i64::try_from((EPOCH + self.arrival).as_millis()).expect("a short run");
-        let message = Message::new(queue, offset)
-            .with_payload(bytes::Bytes::from_static(b"x"))
-            .with_timestamp_ms(timestamp);
+        let created = EPOCH + self.arrival - self.lag;
+        let timestamp = i64::try_from(created.as_millis()).expect("a short run");
+        let message = Message::new(queue, offset).with_timestamp_ms(timestamp);
         if self.is_undecodable {
-            return message;
+            return message.with_payload(bytes::Bytes::from_static(UNDECODABLE));
         }
+        let message = message.with_payload(bytes::Bytes::from_static(b"x"));
         message.with_key([self.tenant.to_be_bytes(), self.key.to_be_bytes()].concat())
     }
 }
@@ -84,6 +95,8 @@ pub(super) struct World {
     pub(super) queues: Vec<Vec<u32>>,
     /// The successful offsets of each key, by tenant and key.
     successes: BTreeMap<(u32, u32), KeySuccesses>,
+    /// The times at which a redelivered message succeeded again.
+    pub(super) repeated_successes: Vec<Duration>,
     pub(super) starts: Vec<Duration>,
     /// The times at which a periodic rebalance revoked all queues.
     pub(super) rebalances: Vec<Duration>,
@@ -126,6 +139,9 @@ impl World {
             let record = &mut records[number as usize];
             record.queue =
                 u32::try_from(record.key_hash() / 7 % u64::from(scenario.queues)).expect("few");
+            if record.queue == 0 {
+                record.lag = scenario.lag;
+            }
             let queue = &mut queues[record.queue as usize];
             record.offset = queue.len() as u64;
             queue.push(number);
@@ -136,6 +152,7 @@ impl World {
             records,
             queues,
             successes: BTreeMap::new(),
+            repeated_successes: Vec::new(),
             starts: Vec::new(),
             rebalances: Vec::new(),
             crashes_detected: Vec::new(),
@@ -167,6 +184,9 @@ impl World {
         let record = &mut self.records[number as usize];
         record.succeeded_at.get_or_insert(self.now);
         record.successes += 1;
+        if record.successes > 1 {
+            self.repeated_successes.push(self.now);
+        }
         let (queue, offset) = (&self.queues[record.queue as usize], record.offset);
         let key = self.successes.entry((record.tenant, record.key)).or_default();
         let last = std::mem::replace(&mut key.last, offset);
@@ -280,6 +300,11 @@ fn add_incidents(records: &mut Vec<Record>, scenario: &Scenario) {
                     .filter(is_covered)
                     .for_each(|record| record.is_undecodable = true);
             }
+            (What::Invalid { .. }, _) => {
+                for record in records.iter_mut().filter(is_covered) {
+                    record.invalid = Some(incident.what);
+                }
+            }
             (What::Floods(messages), Who::Tenants(tenants)) => {
                 for nth in 0..messages {
                     let number = u32::try_from(records.len()).expect("few messages");
@@ -301,7 +326,7 @@ fn add_incidents(records: &mut Vec<Record>, scenario: &Scenario) {
         // at an unpredictable time.
         let is_called = |record: &Record| {
             let others = scenario.incidents.iter().filter(|it| it.who != Who::All);
-            !record.is_undecodable && !others.into_iter().any(|other| other.who.covers(record))
+            !record.is_invalid() && !others.into_iter().any(|other| other.who.covers(record))
         };
         let fatal =
             records.iter_mut().find(|it| incident.time.contains(&it.arrival) && is_called(it));

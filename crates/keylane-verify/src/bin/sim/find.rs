@@ -46,14 +46,15 @@ fn find(name: &str, seed: u64, seeds: u64) -> Result<String, String> {
     // are skipped.
     let seeds = if needs("crash isolation") { seeds.saturating_mul(10) } else { seeds };
     let (seed, seeds) = (seed.to_string(), seeds.to_string());
-    let incidents = needs("incidents").then_some("--incidents");
+    let suite =
+        needs("incidents").then_some("--incidents").or(needs("histories").then_some("--histories"));
     let output = Command::new(&program)
         .args(["--fault", name, "--seed", &seed, "--seeds", &seeds])
         .args(needs("flow control").then_some("--flow"))
         .args(needs("tenants").then_some("--tenants"))
         .args(needs("newest per key").then_some("--newest"))
         .args(needs("crash isolation").then_some("--crashes"))
-        .args(incidents)
+        .args(suite)
         .output()
         .map_err(|error| error.to_string())?;
     let printed = String::from_utf8_lossy(&output.stdout);
@@ -63,11 +64,8 @@ fn find(name: &str, seed: u64, seeds: u64) -> Result<String, String> {
             let replay = last();
             let seed = replay.rsplit(' ').next().unwrap_or_default();
             let passes = |fault: &[&str]| {
-                let run = Command::new(&program)
-                    .args(fault)
-                    .args(["--seed", seed])
-                    .args(incidents)
-                    .output();
+                let run =
+                    Command::new(&program).args(fault).args(["--seed", seed]).args(suite).output();
                 run.map(|run| run.status.success()).map_err(|error| error.to_string())
             };
             if !passes(&[])? {

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! sim [--seed S] [--seeds N | --seconds T] [--corpus] [--flow | --crashes | --tenants | --newest]
-//!     [--incidents] [--keep-going] [--fault NAME]
+//!     [--incidents | --histories] [--keep-going] [--fault NAME]
 //! sim --find-faults [--fault NAME] [--seed S] [--seeds N]
 //! ```
 //!
@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use keylane_verify::sim::{self, Failure};
-use keylane_verify::{fault, incidents};
+use keylane_verify::{fault, incidents, promises};
 
 mod find;
 
@@ -34,6 +34,17 @@ const SEED_MAX_PLANTED: Duration = Duration::from_secs(15);
 const PROGRESS: Duration = Duration::from_secs(10);
 /// The number of trace lines printed for a failure.
 const LINES: usize = 150;
+
+/// What a seed selects.
+#[derive(Debug, Default, Clone, Copy)]
+enum Suite {
+    #[default]
+    Guarantees,
+    /// An incident scenario, which checks that unaffected messages are not harmed.
+    Incidents,
+    /// The history of one shard with that number, which checks when messages are given up.
+    Histories,
+}
 
 /// The command-line options.
 #[derive(Debug, Default)]
@@ -50,8 +61,7 @@ struct Options {
     tenants: bool,
     /// Skips the seeds without `newest_per_key`.
     newest: bool,
-    /// Runs the seeds as incident scenarios, which check that unaffected messages are not harmed.
-    incidents: bool,
+    suite: Suite,
     /// Lists every seed that fails, without its trace.
     keep_going: bool,
     fault: Option<String>,
@@ -88,7 +98,8 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Options, String>
             "--seeds" => options.seeds = Some(value().and_then(number)?),
             "--seconds" => options.seconds = Some(value().and_then(number)?),
             "--corpus" => options.corpus = true,
-            "--incidents" => options.incidents = true,
+            "--incidents" => options.suite = Suite::Incidents,
+            "--histories" => options.suite = Suite::Histories,
             "--keep-going" => options.keep_going = true,
             "--flow" => options.flow = true,
             "--tenants" => options.tenants = true,
@@ -115,7 +126,7 @@ fn run(options: &Options) -> bool {
     let what = if options.corpus { "the corpus".to_owned() } else { format!("seed {first}") };
     println!("{what}");
     let end = options.seconds.map(|seconds| now() + Duration::from_secs(seconds));
-    let running = watchdog(options.fault.clone(), options.incidents);
+    let running = watchdog(options.fault.clone(), options.suite);
     let (mut tell_at, mut sum) = (now() + PROGRESS, Sum::default());
     let mut broken = 0;
     let seeds = seeds.filter(|seed| !options.crashes || sim::has_crash_isolation(*seed));
@@ -130,7 +141,12 @@ fn run(options: &Options) -> bool {
             break;
         }
         running.store(seed, Ordering::Relaxed);
-        match if options.incidents { incidents::run(seed) } else { sim::run(seed) } {
+        let result = match options.suite {
+            Suite::Guarantees => sim::run(seed),
+            Suite::Incidents => incidents::run(seed),
+            Suite::Histories => promises::run(seed),
+        };
+        match result {
             Ok(summary) => sum.add(&summary),
             Err(failure) if options.keep_going => {
                 println!("seed {seed} is broken: {}", failure.violation);
@@ -194,20 +210,21 @@ fn report(failure: &Failure, seeds: u64, options: &Options) {
     let skipped = failure.trace.len().saturating_sub(LINES);
     failure.trace.iter().skip(skipped).for_each(|line| println!("{line}"));
     println!("broken after {seeds} seeds: {}", failure.violation);
-    println!("{}", replay_line(failure.seed, options.fault.as_deref(), options.incidents));
+    println!("{}", replay_line(failure.seed, options.fault.as_deref(), options.suite));
 }
 
-fn replay_line(seed: u64, fault: Option<&str>, incidents: bool) -> String {
-    match fault {
-        None if incidents => format!("replay: cargo xtask sim --incidents --seed {seed}"),
-        None => format!("replay: cargo xtask sim --seed {seed}"),
-        Some(fault) => format!("replay: cargo xtask faults --only {fault} --seed {seed}"),
+fn replay_line(seed: u64, fault: Option<&str>, suite: Suite) -> String {
+    match (fault, suite) {
+        (None, Suite::Guarantees) => format!("replay: cargo xtask sim --seed {seed}"),
+        (None, Suite::Incidents) => format!("replay: cargo xtask sim --incidents --seed {seed}"),
+        (None, Suite::Histories) => format!("replay: cargo xtask sim --histories --seed {seed}"),
+        (Some(fault), _) => format!("replay: cargo xtask faults --only {fault} --seed {seed}"),
     }
 }
 
 /// Starts a thread that exits the process if a seed hangs. The caller stores the running seed in
 /// the returned atomic.
-fn watchdog(fault: Option<String>, incidents: bool) -> Arc<AtomicU64> {
+fn watchdog(fault: Option<String>, suite: Suite) -> Arc<AtomicU64> {
     let running = Arc::new(AtomicU64::new(0));
     let watched = Arc::clone(&running);
     let longest = if fault.is_some() { SEED_MAX_PLANTED } else { SEED_MAX };
@@ -220,7 +237,7 @@ fn watchdog(fault: Option<String>, incidents: bool) -> Arc<AtomicU64> {
                 (seed, since) = (current, unstarved_now());
             } else if unstarved_now() - since > longest {
                 println!("broken: seed {seed} waits for something, and nothing can come");
-                println!("{}", replay_line(seed, fault.as_deref(), incidents));
+                println!("{}", replay_line(seed, fault.as_deref(), suite));
                 std::process::exit(1);
             }
         }

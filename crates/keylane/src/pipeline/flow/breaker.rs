@@ -287,10 +287,10 @@ impl Breaker {
         }
     }
 
-    /// Records the failure of a suspect. It says nothing new about the service, so it opens the
-    /// breaker only if that was [reset](Self::reset) during an outage. If only suspects return
-    /// after a rebalance, they would otherwise age during the rest of the outage.
-    pub(super) fn record_suspect(&mut self, now: Instant) {
+    /// Reopens a breaker that was [reset](Self::reset) during an outage, because a message has
+    /// failed. The usual rule is too strict here: the messages that return after a rebalance may be
+    /// suspects or of one key, and would reach `give_up_after` during the rest of the outage.
+    pub(super) fn resume_outage(&mut self, now: Instant) {
         if matches!(self.state, State::Closed(_)) && self.unresolved_outage.is_some() {
             self.open(now);
         }

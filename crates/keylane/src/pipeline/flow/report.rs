@@ -177,8 +177,8 @@ impl CallReport<'_> {
                 ConcurrentCalls { running, success_wait: self.success_wait },
                 now,
             );
-            if self.failed.iter().any(|(_, blame)| blame.is_suspect) {
-                breaker.record_suspect(now);
+            if !self.failed.is_empty() && !self.is_part {
+                breaker.resume_outage(now);
             }
         }
         breaker.excuses(started)

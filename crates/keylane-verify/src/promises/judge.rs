@@ -1,0 +1,163 @@
+//! Checks the safety promise. It sees only the calls, their results and the dead letters, and never
+//! the engine's state. Times count from the start of the history.
+
+use std::time::Duration;
+
+use super::history::{Fault, Listener, Rebalance, Setup};
+use super::member::{BREAKER_FAILURES, BURST, GIVE_UP_AFTER, QUEUES};
+
+pub(super) type Checked = Result<(), String>;
+
+/// A margin for the time at which the breaker opens.
+const DETECTION: Duration = Duration::from_secs(1);
+/// The longest time from a message's last failure to its dead letter. An exhausted message waits
+/// for a second, in case an outage is beginning.
+const GRACE: Duration = Duration::from_millis(1_100);
+/// After this wait, a queue's malformed messages take turns, one per `TURN`.
+const LONG_WAIT: Duration = Duration::from_secs(10);
+const TURN: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Content {
+    Healthy,
+    /// It always fails with an ordinary error.
+    Poison,
+    /// It is always malformed, or always rejected.
+    Invalid,
+}
+
+/// A message, and what has happened to it.
+#[derive(Debug)]
+pub(super) struct Record {
+    pub(super) key: &'static str,
+    pub(super) content: Content,
+    pub(super) queue: usize,
+    pub(super) timestamp: i64,
+    pub(super) is_finished: bool,
+    /// The first and the last failure that the message has caused itself.
+    failures: Option<(Duration, Duration)>,
+    /// The value of [`Judge::outage_time`] at the first failure.
+    outage_time: Duration,
+}
+
+impl Record {
+    pub(super) fn new(queue: usize, key: &'static str, content: Content, timestamp: i64) -> Self {
+        let outage_time = Duration::ZERO;
+        Self { key, content, queue, timestamp, is_finished: false, failures: None, outage_time }
+    }
+}
+
+pub(super) struct Judge {
+    setup: Setup,
+    last_success: Option<Duration>,
+    /// The healthy messages that were dead-lettered since the last success.
+    lost: u32,
+    /// For each queue, whether it is in a run of messages that is taken for invalid: one of them
+    /// failed both before and after a success, and no message of the queue has succeeded since.
+    is_in_run: [bool; QUEUES],
+    /// The key of each failed call of a message that has first failed since the last success.
+    failed_calls: Vec<&'static str>,
+    /// Since when enough such calls, of several keys, show an outage.
+    outage_since: Option<Duration>,
+    past_outages: Duration,
+    last_turn: [Option<Duration>; QUEUES],
+}
+
+impl Judge {
+    pub(super) fn new(setup: Setup) -> Self {
+        Self {
+            setup,
+            last_success: None,
+            lost: 0,
+            is_in_run: [false; QUEUES],
+            failed_calls: Vec::new(),
+            outage_since: None,
+            past_outages: Duration::ZERO,
+            last_turn: [None; QUEUES],
+        }
+    }
+
+    /// Returns the total time of the outages that a breaker can detect.
+    fn outage_time(&self, now: Duration) -> Duration {
+        let detected = self.outage_since.map_or(now, |since| since + DETECTION);
+        self.past_outages + now.saturating_sub(detected)
+    }
+
+    fn detect_outage(&mut self, now: Duration) {
+        let is_outage = self.failed_calls.len() >= BREAKER_FAILURES as usize
+            && self.failed_calls.iter().any(|key| *key != self.failed_calls[0]);
+        self.outage_since = is_outage.then(|| self.outage_since.unwrap_or(now));
+    }
+
+    pub(super) fn record_success(&mut self, record: &Record, now: Duration) {
+        self.past_outages = self.outage_time(now);
+        self.outage_since = None;
+        self.failed_calls.clear();
+        self.last_success = Some(now);
+        self.lost = 0;
+        self.is_in_run[record.queue] = false;
+    }
+
+    /// Records a failure. `is_permanent` means that the message was found malformed.
+    pub(super) fn record_failure(
+        &mut self,
+        record: &mut Record,
+        is_permanent: bool,
+        now: Duration,
+    ) -> Checked {
+        if record.failures.is_none() {
+            record.outage_time = self.outage_time(now);
+        }
+        let first = record.failures.map_or(now, |(first, _)| first);
+        record.failures = Some((first, now));
+        let has_failed_before_success = self.last_success > Some(first);
+        if !is_permanent {
+            self.failed_calls.extend((!has_failed_before_success).then_some(record.key));
+            self.detect_outage(now);
+            return Ok(());
+        }
+        self.is_in_run[record.queue] |= has_failed_before_success;
+        let is_idle = now > self.last_success.unwrap_or_default().max(first) + 2 * LONG_WAIT;
+        let Setup { listener, rebalance, .. } = self.setup;
+        if is_idle && listener == Listener::Each && rebalance == Rebalance::None {
+            let before = self.last_turn[record.queue].replace(now);
+            if before.is_some_and(|before| now < before + TURN) {
+                return Err(format!("Liveness: {record:?} takes a worker out of turn"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Forgets the turns, because an operator has asked for all waiting messages to be called.
+    pub(super) fn record_lift(&mut self, now: Duration) {
+        self.last_success = Some(now);
+    }
+
+    pub(super) fn record_dead_letter(&mut self, record: &Record, now: Duration) -> Checked {
+        let broken = |why: &str| Err(format!("Safety: {record:?} is dead-lettered {why}"));
+        let Some((first, last)) = record.failures else {
+            return broken("although it has never failed");
+        };
+        // A rejection that the budget admits at once is not a failure of the service.
+        if first == now && self.failed_calls.pop_if(|key| *key == record.key).is_some() {
+            self.detect_outage(now);
+        }
+        if now > last + GRACE {
+            return broken("without another call");
+        }
+        let is_refused = match record.content {
+            Content::Healthy => matches!(self.setup.fault, Fault::Permanent | Fault::Reject),
+            Content::Poison => false,
+            Content::Invalid => return Ok(()),
+        };
+        if is_refused {
+            self.lost += u32::from(!self.is_in_run[record.queue]);
+            return if self.lost > BURST { broken("beyond the burst") } else { Ok(()) };
+        }
+        let counted = (now - first).saturating_sub(self.outage_time(now) - record.outage_time);
+        if counted < GIVE_UP_AFTER && self.setup.listener != Listener::OrderlyWithoutRetries {
+            return broken(&format!("after {counted:.1?} outside outages"));
+        }
+        Ok(())
+    }
+}
