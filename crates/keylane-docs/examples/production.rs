@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
 use axum::{Router, http::StatusCode, routing::get};
-use deadpool_postgres::tokio_postgres::{Config, NoTls, config::TargetSessionAttrs};
+use deadpool_postgres::tokio_postgres::{Config, NoTls, config::TargetSessionAttrs, types::Type};
 use deadpool_postgres::{Manager, Object, Pool};
 use keylane::kafka::{KafkaDeadLetters, KafkaProducer, KafkaSource};
 use keylane::{CircuitBreaker, Consumer, DeadLetterBudget, FailurePolicy};
@@ -22,7 +22,9 @@ async fn store(message: Message, pool: Pool) -> Result<()> {
     let upsert = "INSERT INTO orders VALUES ($1, $2, $3) ON CONFLICT (id)
         DO UPDATE SET state = $2, version = $3 WHERE orders.version < $3";
     let client = pool.get().await?;
-    if let Err(error) = client.execute(upsert, &[&id, &state, &version]).await {
+    // Unlike `execute`, this needs no prepared statement, so it also works through PgBouncer.
+    let values = [(&id as _, Type::TEXT), (&state as _, Type::TEXT), (&version as _, Type::INT8)];
+    if let Err(error) = client.execute_typed(upsert, &values).await {
         drop(Object::take(client)); // Closes it: a failover can leave a session read-only.
         return Err(error.into());
     }

@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::shell::{must_pass, program};
+use super::shell::{must_pass, output, program};
 use crate::outcome::{Ended, Failure};
 
 /// Downloads the packages into the folder and unpacks them there. Returns the paths of the `.deb`
@@ -28,6 +28,24 @@ pub(crate) fn unpack(packages: &[&str], folder: &Path) -> Ended<Vec<PathBuf>> {
         must_pass(unpack).map(|()| folder.join(file))
     };
     packages.iter().map(unpack_one).collect()
+}
+
+/// Returns a folder with a program's unpacked package, and the libraries that the system lacks for
+/// it. Downloads them on first use.
+pub(super) fn program_folder(package: &str) -> Ended<PathBuf> {
+    let folder = crate::folders::target_folder().join(package);
+    let marker = folder.join("complete");
+    if marker.exists() {
+        return Ok(folder);
+    }
+    let simulate = ["install", "--simulate", "--no-install-recommends", package];
+    let plan = with_lists(|| output(program(Path::new("apt-get"), &simulate)))?;
+    let missing = plan.lines().filter_map(|line| line.strip_prefix("Inst ")?.split(' ').next());
+    let mut packages = vec![package];
+    packages.extend(missing.filter(|name| name.starts_with("lib")));
+    unpack(&packages, &folder)?;
+    fs::write(marker, "").map_err(|error| Failure::other(folder.display(), error))?;
+    Ok(folder)
 }
 
 /// Runs an apt command. If it fails, runs `apt-get update` and retries, because a new machine may

@@ -38,7 +38,7 @@ fn check_of(name: &str) -> Ended<Check> {
         "locks" => Check::Against(Broker::Rocketmq, &[], "    256 "),
         "drill" | "plain_consumer" => Check::Compiled("the stage pages runs it"),
         "hooks" => Check::Compiled("it runs until a signal, like the tutorial's service"),
-        "production" => Check::Compiled("it needs PostgreSQL, and has a unit test"),
+        "production" => Check::Compiled("the stage bank runs it"),
         "own_token" => Check::Compiled("it needs a token provider"),
         "application" | "debezium" | "invoices" | "webhooks" => {
             Check::Compiled("the tests of keylane-service run it")
@@ -88,10 +88,16 @@ pub(super) fn bank(_: Depth) -> Ended<Done> {
     let test = [&build[..], &["--test", "bank"]].concat();
     must_pass(nextest::command(&[&test[..], &["--no-run"]].concat())?)?;
     debian::with_lists(|| must_pass(program("apt-cache".as_ref(), &["depends", "postgresql"])))?;
+    let pgbouncer = debian::program_folder("pgbouncer")?;
+    let production = Built::all(Kind::Example)?.into_iter().find(|it| it.name == "production");
+    let production =
+        production.ok_or_else(|| Failure::Broken("there is no example production".to_owned()))?;
     with_broker("bank-rocketmq", Place::usual(Broker::Rocketmq), |rocketmq, _| {
         on_new_broker("bank-kafka", Place::usual(Broker::Kafka), |kafka, _| {
             let mut test = nextest::command(&test)?;
             test.envs([kafka, rocketmq].map(|it| (variable(it), &it.address)));
+            test.env("KEYLANE_PGBOUNCER", &pgbouncer);
+            test.env("KEYLANE_PRODUCTION", production.command().get_program());
             nextest::run(test)
         })
     })

@@ -1,5 +1,7 @@
 //! A test's own PostgreSQL server.
 
+use std::path::PathBuf;
+
 use postgres::{Client, NoTls};
 
 use crate::server::Server;
@@ -17,6 +19,10 @@ impl Database {
 
     pub(crate) fn url(&self) -> String {
         support::url(&self.0.socket())
+    }
+
+    pub(crate) fn socket(&self) -> PathBuf {
+        self.0.socket()
     }
 
     /// A session without the role's timeouts, so that it can hold a lock for long.

@@ -1,6 +1,8 @@
 //! The bank on real PostgreSQL, Kafka and RocketMQ: `cargo xtask ci --only bank`.
 //!
 //! Each test starts its own database. `KEYLANE_KAFKA` and `KEYLANE_ROCKETMQ` name the brokers.
+//! `KEYLANE_PGBOUNCER` is a folder with PgBouncer's unpacked package, and `KEYLANE_PRODUCTION` the
+//! program of `docs/start.md`.
 #![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
 
 mod adapted;
@@ -9,6 +11,7 @@ mod database;
 mod deployed;
 mod faults;
 mod group;
+mod pooler;
 mod recipes;
 mod server;
 mod support;
