@@ -56,7 +56,12 @@ async fn handle(payload: Bytes, call: Call<Arc<Shared>>) -> Outcome {
 /// Returns a message of the queue. With an empty key, it has none.
 fn message(queue: QueueId, key: &str, payload: &'static str) -> Message {
     let message = Message::new(queue, Offset::ZERO).with_payload(payload);
-    if key.is_empty() { message } else { message.with_key(key.to_owned()) }
+    if key.is_empty() {
+        return message;
+    }
+    // RocketMQ stores the key as a property.
+    let headers = [("__SHARDINGKEY", Some(key.to_owned()))].into_iter().collect();
+    message.with_key(key.to_owned()).with_headers(headers)
 }
 
 /// Returns `count` messages of the queue, spread over `keys` keys, or without keys if that is 0.
@@ -116,7 +121,9 @@ impl Member {
     fn lift_budget(&self, fetched: u64, counts: (u64, u64)) {
         let shell = Shell::new();
         until("the status names the command", || {
-            let [status, _] = shell.run(&self.command("status"), 0);
+            // The command fails while the member joins its group.
+            let status = shell.command(&self.command("status")).output().unwrap().stdout;
+            let status = String::from_utf8(status).unwrap();
             let is_stalled =
                 self.running.consumer().metrics().pulled >= fetched && self.counts().1 >= counts.1;
             (is_stalled && status.contains("`keylane lift-budget`")).then_some(())
