@@ -293,6 +293,7 @@ fn the_cpu_time_of_the_routing_function_shows_in_the_metrics() {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "a slow routing function is the subject")]
 fn every_queue_commits_long_before_a_slow_function_has_routed_its_backlog() {
     const MESSAGES: u64 = 400;
     for threads in [None, Some(2)] {
@@ -319,6 +320,7 @@ fn every_queue_commits_long_before_a_slow_function_has_routed_its_backlog() {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "a slow routing function is the subject")]
 fn a_backlog_that_is_routed_in_several_steps_is_delivered_once_and_in_order() {
     for threads in [None, Some(2)] {
         let rig = Rig::with_queues(2);

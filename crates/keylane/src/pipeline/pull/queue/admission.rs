@@ -51,6 +51,17 @@ enum Span {
     OneBeyond,
 }
 
+impl Span {
+    /// Returns the first offset that may not be admitted and the span's limit, given their usual
+    /// values.
+    fn limits(self, backlog: &[Message], until: u64, span_max: u64) -> (u64, u64) {
+        match (self, backlog.first()) {
+            (Self::OneBeyond, Some(first)) => (until.min(first.offset().next().get()), u64::MAX),
+            _ => (until, span_max),
+        }
+    }
+}
+
 impl Queue {
     /// Appends a fetch to the backlog and admits as much as fits. The rest stays in the backlog,
     /// and the queue is paused at the source until the backlog is empty.
@@ -173,10 +184,7 @@ impl Queue {
         let is_paused = self.is_held_back();
         // The offset at which the stored crash mark makes admission stop.
         let marked_to = self.marked_to();
-        let states = cx.config.newest_per_key.as_ref().map(|newest_per_key| {
-            let end = if cx.config.stop_at_end { self.ends.map(Ends::target) } else { None };
-            States::new(newest_per_key, id, end)
-        });
+        let states = self.states(cx.config);
         let reading = self.reading_mut()?;
         let limit = cx.backpressure.check_parking(&reading.account).err();
         let may_admit = !is_paused && limit.is_none();
@@ -191,10 +199,7 @@ impl Queue {
             Some(is_barrier) => reading.barriers.limit(backlog, is_barrier, is_idle),
             None => u64::MAX,
         };
-        let (until, span_max) = match (span, backlog.first()) {
-            (Span::OneBeyond, Some(first)) => (until.min(first.offset().next().get()), u64::MAX),
-            _ => (until, reading.account.span.max()),
-        };
+        let (until, span_max) = span.limits(backlog, until, reading.account.span.max());
         let mut admission = Admission {
             until: until.min(marked_to),
             slice_end: u64::MAX,
@@ -245,12 +250,23 @@ impl Queue {
         cx.counters.in_flight(cx.backpressure.in_flight());
         cx.count_finished(skipped_bytes);
         if let Some(cause) = withdrawn {
-            self.commits.withdraw(cause);
-        }
-        if withdrawn == Some(Withdrawn::Rerouted) {
-            cx.report(Event::RoutingChanged { queue: self.id });
+            self.withdraw_inherited(cause, cx);
         }
         limit
+    }
+
+    /// Returns what marks this queue's messages for `newest_per_key`, if that option is set.
+    fn states<'a>(&self, config: &'a Config) -> Option<States<'a>> {
+        let newest_per_key = config.newest_per_key.as_ref()?;
+        let end = if config.stop_at_end { self.ends.map(Ends::target) } else { None };
+        Some(States::new(newest_per_key, self.id, end))
+    }
+
+    fn withdraw_inherited(&mut self, cause: Withdrawn, cx: &StepContext<'_>) {
+        self.commits.withdraw(cause);
+        if cause == Withdrawn::Rerouted {
+            cx.report(Event::RoutingChanged { queue: self.id });
+        }
     }
 }
 
@@ -346,7 +362,7 @@ impl Admission<'_> {
     ) {
         loop {
             // The routing pool gets new messages only once its earlier results are used up.
-            let wanted = if routed.len() > 0 { routed.len() } else { slice };
+            let wanted = if routed.is_empty() { slice } else { routed.len() };
             let backlog = self.backlog.as_slice();
             let messages = wanted.min(backlog.len());
             let end = backlog.get(wanted).map_or(u64::MAX, |next| next.offset().get());
