@@ -57,7 +57,8 @@ impl Member {
         if let Some(position) = position {
             self.offsets.acknowledged.looked_up(queue, position);
             // Do not resume at the previous offset instead: a new master may have reused it.
-            if let Some(previous) = previous.filter(|previous| position < *previous) {
+            // A step of one is no loss, because the handover can hold an offset back.
+            if let Some(previous) = previous.filter(|it| position.distance_to(*it) > 1) {
                 log::warn!(
                     "{queue}: the committed offset has gone back from {previous} to {position}, so \
                      messages repeat; a new master has older offsets, or an operator has reset them"
