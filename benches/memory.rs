@@ -5,7 +5,7 @@
 //!
 //! - the source: the embedded log, librdkafka's mock cluster (feature `kafka`), or the mock broker
 //!   of the RocketMQ adaptor's tests;
-//! - 1, 64 or 1,000 queues, and messages of 10 bytes, 4 kB or 1 MB;
+//! - 1, 64 or 1,000 queues, and messages of 10 bytes, 4 kB or 1 MB, or of 10 bytes with 20 headers;
 //! - the listener: *stuck* (the first call never returns, and all others return at once) or *slow*
 //!   (each call takes 50 ms).
 //!
@@ -74,17 +74,27 @@ const KINDS: &[Kind] = &[
 const SHARD: u64 = 512 * KIB;
 const QUEUE: u64 = 96 * KIB;
 
-/// A topic's number of queues and payload size.
+/// A topic's number of queues, and each message's payload size and number of headers.
 #[derive(Debug, Clone, Copy)]
 struct Shape {
     queues: u32,
     bytes: usize,
+    headers: usize,
 }
 
 impl Shape {
+    /// The names and values of each message's headers, 18 bytes each.
+    fn header_list(self) -> Vec<(String, &'static str)> {
+        (0..self.headers).map(|index| (format!("name-{index:03}"), "0123456789")).collect()
+    }
+
+    fn message_bytes(self) -> usize {
+        self.bytes + 18 * self.headers
+    }
+
     /// How many messages each queue has.
     fn each(self) -> u64 {
-        let all = (TOPIC_BYTES / self.bytes as u64).min(MESSAGES_MAX);
+        let all = (TOPIC_BYTES / self.message_bytes() as u64).min(MESSAGES_MAX);
         (all / u64::from(self.queues)).max(2)
     }
 
@@ -108,11 +118,18 @@ fn main() -> Result<()> {
         kinds = KINDS.iter().collect();
     }
     let all = [1, 64, 1_000].into_iter().flat_map(|queues| {
-        let shapes = [10, 4_000, 1_000_000].map(|bytes| Shape { queues, bytes });
+        let shapes = [(10, 0), (10, 20), (4_000, 0), (1_000_000, 0)];
+        let shapes = shapes.map(|(bytes, headers)| Shape { queues, bytes, headers });
         shapes.into_iter().flat_map(|shape| ["stuck", "slow"].map(|listener| (shape, listener)))
     });
-    let few = [(64, 4_000, "stuck"), (1_000, 10, "slow"), (64, 1_000_000, "slow")];
-    let few = few.map(|(queues, bytes, listener)| (Shape { queues, bytes }, listener));
+    let few = [
+        (64, 4_000, 0, "stuck"),
+        (1_000, 10, 0, "slow"),
+        (64, 1_000_000, 0, "slow"),
+        (64, 10, 20, "stuck"),
+    ];
+    let few =
+        few.map(|(queues, bytes, headers, listener)| (Shape { queues, bytes, headers }, listener));
     let cases: Vec<_> = match (is_check, is_bench) {
         (true, _) => few.into(),
         (_, true) => all.collect(),
@@ -120,7 +137,7 @@ fn main() -> Result<()> {
         _ => few[..1].into(),
     };
     println!("a budget of {} MiB, {SHARDS} shards", BUDGET / MIB);
-    println!("source   | queues |   bytes | listener | handled | RSS rise |    bound");
+    println!("source   | queues |   bytes | headers | listener | handled | RSS rise |    bound");
     let mut broken = 0;
     for kind in kinds {
         for (shape, listener) in &cases {
@@ -129,10 +146,11 @@ fn main() -> Result<()> {
             let is_kept = grown <= promise + promise * ROOM / 100;
             broken += u32::from(!is_kept);
             println!(
-                "{:8} | {:6} | {:7} | {listener:8} | {handled:7} | {:4} MiB | {:4} MiB{}",
+                "{:8} | {:6} | {:7} | {:7} | {listener:8} | {handled:7} | {:4} MiB | {:4} MiB{}",
                 kind.name,
                 shape.queues,
                 shape.bytes,
+                shape.headers,
                 grown / MIB,
                 promise / MIB,
                 if is_kept { "" } else { "  exceeded" }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use keylane::Headers;
 use keylane_kafka::{KafkaProducer, KafkaSource, Record};
 use rdkafka::ClientConfig;
 use rdkafka::producer::{BaseProducer, Producer as _};
@@ -19,10 +20,13 @@ pub(super) fn fill(shape: Shape) -> Filled {
     };
     let producer = KafkaProducer::builder(&servers).set("linger.ms", "50").build()?;
     let payload = vec![7; shape.bytes];
-    for n in 0..shape.each().min(KEPT / shape.bytes as u64).min(90_000) {
+    let headers: Headers =
+        shape.header_list().into_iter().map(|(name, it)| (name, Some(it))).collect();
+    for n in 0..shape.each().min(KEPT / shape.message_bytes() as u64).min(90_000) {
         for queue in 0..shape.queues {
             let key = (n * 7 + u64::from(queue)).to_le_bytes();
-            producer.send(Record::to("t").partition(queue).key(&key).payload(&payload))?;
+            let record = Record::to("t").partition(queue).key(&key).payload(&payload);
+            producer.send(record.headers(&headers))?;
         }
     }
     producer.flush(Duration::from_secs(60))?;

@@ -12,10 +12,14 @@ mod broker;
 pub(super) fn fill(shape: Shape) -> Filled {
     let cluster = broker::Cluster::start(&["a"]);
     cluster.topic("a", "t", usize::try_from(shape.queues)?);
+    let mut template = broker::Put::new(vec![7; shape.bytes]);
+    for (name, value) in shape.header_list() {
+        template = template.with(&name, value);
+    }
     for n in 0..shape.each() {
         for queue in 0..shape.queues {
             let key = (n * 7 + u64::from(queue)).to_string();
-            let put = broker::Put::new(vec![7; shape.bytes]).with("KEYS", &key);
+            let put = template.clone().with("KEYS", &key);
             cluster.put("a", "t", usize::try_from(queue)?, put);
         }
     }

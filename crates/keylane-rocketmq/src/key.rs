@@ -33,20 +33,19 @@ pub enum KeyFrom {
 }
 
 impl KeyFrom {
-    /// Returns the key among these properties.
-    pub(crate) fn select(&self, properties: &[(Bytes, Bytes)]) -> Option<Bytes> {
-        let get = |name: &str| {
-            properties.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone())
-        };
-        let sharding_key = || get(SHARDING_KEY).or_else(|| get(GO_SHARDING_KEY));
+    /// Starts the selection of one message's key.
+    pub(crate) fn selection<'a>(&self) -> Selection<'_, 'a> {
+        Selection { from: self, best: None }
+    }
+
+    /// Returns a property's place among those that can be the key. The lowest place wins.
+    fn rank(&self, name: &[u8]) -> Option<usize> {
+        let among = |names: &[&str]| names.iter().position(|known| known.as_bytes() == name);
         match self {
-            Self::ShardingKeyOrKeys => {
-                sharding_key().or_else(|| get(LITE_TOPIC)).or_else(|| get(KEYS))
-            }
-            Self::Keys => get(KEYS),
-            Self::FirstKey => get(KEYS).and_then(|keys| first_word(&keys)),
-            Self::Property(name) => get(name),
-            Self::ShardingKeyOrQueue => sharding_key(),
+            Self::ShardingKeyOrKeys => among(&[SHARDING_KEY, GO_SHARDING_KEY, LITE_TOPIC, KEYS]),
+            Self::Keys | Self::FirstKey => among(&[KEYS]),
+            Self::Property(property) => among(&[property]),
+            Self::ShardingKeyOrQueue => among(&[SHARDING_KEY, GO_SHARDING_KEY]),
         }
     }
 
@@ -71,11 +70,31 @@ impl KeyFrom {
     }
 }
 
-fn first_word(keys: &Bytes) -> Option<Bytes> {
-    let start = keys.iter().position(|byte| *byte != b' ')?;
-    let rest = keys.slice(start..);
-    let end = rest.iter().position(|byte| *byte == b' ').unwrap_or(rest.len());
-    Some(rest.slice(..end))
+/// Selects a message's key while its properties are decoded, so that they are scanned only once.
+pub(crate) struct Selection<'rule, 'a> {
+    from: &'rule KeyFrom,
+    /// The rank and the value of the best property so far.
+    best: Option<(usize, &'a [u8])>,
+}
+
+impl<'a> Selection<'_, 'a> {
+    /// Considers the next property. Of several with the same name, the first counts.
+    #[inline]
+    pub(crate) fn offer(&mut self, name: &[u8], value: &'a [u8]) {
+        if let Some(rank) = self.from.rank(name)
+            && self.best.is_none_or(|(best, _)| rank < best)
+        {
+            self.best = Some((rank, value));
+        }
+    }
+
+    pub(crate) fn key(self) -> Option<&'a [u8]> {
+        let (_, value) = self.best?;
+        match self.from {
+            KeyFrom::FirstKey => value.split(|byte| *byte == b' ').find(|word| !word.is_empty()),
+            _ => Some(value),
+        }
+    }
 }
 
 #[cfg(test)]
@@ -83,9 +102,11 @@ mod tests {
     use super::*;
 
     fn select(from: &KeyFrom, properties: &[(&'static str, &'static str)]) -> Option<Bytes> {
-        let properties: Vec<(Bytes, Bytes)> =
-            properties.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect();
-        from.select(&properties)
+        let mut selection = from.selection();
+        for (name, value) in properties {
+            selection.offer(name.as_bytes(), value.as_bytes());
+        }
+        selection.key().map(Bytes::from_static)
     }
 
     #[test]

@@ -50,6 +50,7 @@ mod dead_letter;
 mod emptied;
 mod error;
 mod event;
+mod headers;
 #[doc(hidden)]
 pub mod hold_back;
 mod lock;
@@ -70,8 +71,9 @@ pub use dead_letter::{Ack, DeadLetter, DeadLetterReason, DeadLetterSink};
 pub use emptied::Emptied;
 pub use error::SourceError;
 pub use event::{Committed, EndOffset, Fetch, ResetCause, SourceEvent};
+pub use headers::{Headers, HeadersBuilder, HeadersIter};
 pub use lock::{LockReply, LockTag, QueueLocks};
-pub use message::{Headers, HeadersIter, Message, MessageParts};
+pub use message::{Message, MessageParts};
 pub use output::{Output, OutputCheck, Transactions};
 pub use position::{Offset, Position, Watermark};
 pub use queue::QueueId;

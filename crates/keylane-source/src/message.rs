@@ -1,12 +1,11 @@
-//! The message type. It is cheap to move and to clone, because key, payload and headers are shared
-//! slices of the fetch buffer.
+//! The message type. It is cheap to move and to clone, because key and payload are shared slices of
+//! the fetch buffer, and the headers are shared too.
 
 use std::fmt;
-use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::{Offset, QueueId};
+use crate::{Headers, Offset, QueueId};
 
 /// The value of `Message::timestamp_ms` for a message without a timestamp.
 const NO_TIMESTAMP: i64 = i64::MIN;
@@ -211,7 +210,7 @@ impl Message {
 
     /// Copies the message out of its fetch buffer.
     ///
-    /// Key, payload and headers are slices of a whole fetch's buffer, and keep it alive. Detach a
+    /// Key and payload are slices of a whole fetch's buffer, and keep it alive. Detach a
     /// message that you keep for long, so that it retains only its own bytes.
     #[must_use]
     pub fn detach(&self) -> Self {
@@ -219,7 +218,7 @@ impl Message {
         Self {
             key: copy(&self.key),
             payload: copy(&self.payload),
-            headers: self.headers.detach(),
+            headers: self.headers.clone(),
             ..*self
         }
     }
@@ -244,125 +243,6 @@ impl fmt::Debug for MessageParts {
             .field("key", &self.key)
             .field("payload_len", &self.payload.as_ref().map(Bytes::len))
             .finish_non_exhaustive()
-    }
-}
-
-/// A message's headers. A name may repeat, and a value may be absent.
-///
-/// ```
-/// use keylane_source::Headers;
-///
-/// let headers: Headers = [("trace", Some("4f"))].into_iter().collect();
-/// assert_eq!(headers.get("trace"), Some(Some(&b"4f"[..])));
-/// assert_eq!(headers.get("span"), None);
-/// ```
-#[derive(Clone, Default, PartialEq, Eq)]
-pub struct Headers(Option<Arc<[Header]>>);
-
-type Header = (Bytes, Option<Bytes>);
-
-impl Headers {
-    /// Returns the value of the first header with this name: `None` if there is no such header, and
-    /// `Some(None)` if it has no value.
-    pub fn get(&self, name: &str) -> Option<Option<&[u8]>> {
-        self.iter().find(|(known, _)| *known == name.as_bytes()).map(|(_, value)| value)
-    }
-
-    /// Like [`get`](Self::get), for the last header of this name. A message that was dead-lettered
-    /// more than once has its latest failure last.
-    pub fn last(&self, name: &str) -> Option<Option<&[u8]>> {
-        self.iter().filter(|(known, _)| *known == name.as_bytes()).last().map(|(_, value)| value)
-    }
-
-    /// Returns the value of the first header with this name as text. Returns `None` if there is no
-    /// such header, or if its value is absent or not UTF-8.
-    ///
-    /// ```
-    /// use keylane_source::Headers;
-    ///
-    /// let headers = [("type", Some(&b"paid"[..])), ("id", Some(b"\xff")), ("flag", None)];
-    /// let headers: Headers = headers.into_iter().collect();
-    /// assert_eq!(headers.text("type"), Some("paid"));
-    /// assert_eq!(["id", "flag", "other"].map(|name| headers.text(name)), [None; 3]);
-    /// ```
-    #[doc(alias("get_str", "header_str", "getUserProperty"))]
-    pub fn text(&self, name: &str) -> Option<&str> {
-        str::from_utf8(self.get(name)??).ok()
-    }
-
-    /// All headers, in order.
-    pub fn iter(&self) -> HeadersIter<'_> {
-        HeadersIter(self.0.as_deref().unwrap_or_default().iter())
-    }
-
-    /// The number of headers.
-    pub fn len(&self) -> usize {
-        self.0.as_ref().map_or(0, |all| all.len())
-    }
-
-    /// Returns whether there are no headers.
-    pub fn is_empty(&self) -> bool {
-        self.len() == 0
-    }
-
-    pub(crate) fn size(&self) -> usize {
-        match &self.0 {
-            None => 0,
-            Some(all) => all.iter().map(|(n, v)| n.len() + v.as_ref().map_or(0, Bytes::len)).sum(),
-        }
-    }
-
-    fn detach(&self) -> Self {
-        let copy = |bytes: &[u8]| Bytes::copy_from_slice(bytes);
-        self.iter().map(|(name, value)| (copy(name), value.map(copy))).collect()
-    }
-}
-
-/// The iterator of [`Headers::iter`].
-#[derive(Clone)]
-pub struct HeadersIter<'a>(std::slice::Iter<'a, Header>);
-
-impl fmt::Debug for HeadersIter<'_> {
-    /// Prints only the number of remaining headers, because header values must never be logged.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "HeadersIter({} left)", self.0.len())
-    }
-}
-
-impl<'a> Iterator for HeadersIter<'a> {
-    type Item = (&'a [u8], Option<&'a [u8]>);
-
-    fn next(&mut self) -> Option<Self::Item> {
-        self.0.next().map(|(name, value)| (&name[..], value.as_deref()))
-    }
-
-    fn size_hint(&self) -> (usize, Option<usize>) {
-        self.0.size_hint()
-    }
-}
-
-impl<'a> IntoIterator for &'a Headers {
-    type Item = (&'a [u8], Option<&'a [u8]>);
-    type IntoIter = HeadersIter<'a>;
-
-    fn into_iter(self) -> Self::IntoIter {
-        self.iter()
-    }
-}
-
-impl<N: Into<Bytes>, V: Into<Bytes>> FromIterator<(N, Option<V>)> for Headers {
-    fn from_iter<I: IntoIterator<Item = (N, Option<V>)>>(headers: I) -> Self {
-        let all: Arc<[_]> =
-            headers.into_iter().map(|(name, value)| (name.into(), value.map(Into::into))).collect();
-        Self((!all.is_empty()).then_some(all))
-    }
-}
-
-impl fmt::Debug for Headers {
-    /// Prints only the names, because header values are as sensitive as payloads.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name = |(name, _)| String::from_utf8_lossy(name).into_owned();
-        f.debug_list().entries(self.iter().map(name)).finish()
     }
 }
 

@@ -8,12 +8,13 @@
 //! payload of at least [`SEPARATE_FROM`] bytes gets its own allocation; smaller ones and keys share
 //! blocks of [`BLOCK`] bytes.
 
+use std::ffi::CStr;
 use std::io;
 use std::ptr::{self, NonNull};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use keylane_source::{Emptied, Headers, Message, MessageParts, Offset, QueueId};
+use keylane_source::{Emptied, Headers, HeadersBuilder, Message, MessageParts, Offset, QueueId};
 use rdkafka_sys as sys;
 
 use super::Queue;
@@ -38,7 +39,8 @@ pub(crate) struct Reader {
     /// because librdkafka writes into its spare capacity.
     batch: Vec<Option<Raw>>,
     block: BytesMut,
-    headers: bool,
+    /// Packs the headers of each message. `None` if headers are not read.
+    headers: Option<HeadersBuilder>,
     /// The mean payload size of the last read.
     payload_size: usize,
     /// Empty vectors that the engine has returned for reuse.
@@ -79,6 +81,7 @@ impl Reader {
         let destroyer = Destroyer::new()?;
         let (batch, block, emptied) =
             (Vec::with_capacity(READ_MAX), BytesMut::new(), Emptied::default());
+        let headers = headers.then(HeadersBuilder::default);
         Ok(Self { queue, batch, block, headers, payload_size: 0, emptied, destroyer })
     }
 
@@ -174,7 +177,7 @@ impl Reader {
     fn message(&mut self, raw: &Raw, queue: QueueId) -> Option<Message> {
         let offset = Offset::from_i64(raw.fields().offset)?;
         let timestamp_ms = raw.timestamp_ms();
-        let headers = if self.headers { raw.headers() } else { None }.unwrap_or_default();
+        let headers = self.headers.as_mut().and_then(|it| raw.headers(it)).unwrap_or_default();
         let (key, payload) = (raw.key(), raw.payload());
         let (has_key, has_payload) = (key.is_some(), payload.is_some());
         let large = payload.filter(|payload| payload.len() >= SEPARATE_FROM);
@@ -255,7 +258,7 @@ impl Raw {
         (kind != Kind::RD_KAFKA_TIMESTAMP_NOT_AVAILABLE).then_some(time)
     }
 
-    fn headers(&self) -> Option<Headers> {
+    fn headers(&self, builder: &mut HeadersBuilder) -> Option<Headers> {
         let mut list = ptr::null_mut();
         // SAFETY: the message is alive, and the call writes a pointer that lives as long as the
         // message.
@@ -263,8 +266,11 @@ impl Raw {
         Code::from(found).accepted().ok()?;
         // SAFETY: the header list lives as long as the message, and the message is alive.
         let count = unsafe { sys::rd_kafka_header_cnt(list) };
-        // SAFETY: the list is alive, and `index` is below its length.
-        Some((0..count).map(|index| unsafe { header_at(list, index) }).collect())
+        for index in 0..count {
+            // SAFETY: the list is alive, and `index` is below its length.
+            unsafe { push_header(list, index, builder) };
+        }
+        Some(builder.finish())
     }
 
     fn tail(&self, code: Code) -> Tail {
@@ -305,17 +311,27 @@ unsafe fn bytes_at<'a>(at: *const u8, length: usize) -> Option<&'a [u8]> {
 /// # Safety
 ///
 /// `list` must be alive, and have a header at `index`.
-unsafe fn header_at(list: *mut sys::rd_kafka_headers_t, index: usize) -> (Bytes, Option<Bytes>) {
+unsafe fn push_header(
+    list: *mut sys::rd_kafka_headers_t,
+    index: usize,
+    builder: &mut HeadersBuilder,
+) {
     let (mut name, mut value, mut size) = (ptr::null(), ptr::null(), 0);
     let (n, v, s) = (&raw mut name, &raw mut value, &raw mut size);
     // SAFETY: the caller guarantees the list and the index. The call writes two pointers into the
     // list, and a size.
     unsafe { sys::rd_kafka_header_get_all(list, index, n, v, s) };
-    // SAFETY: the name is zero-terminated, and lives as long as the list.
-    let name = unsafe { text_at(name) };
+    // SAFETY: the name is part of the header, so it is not NULL. It is zero-terminated, and lives as
+    // long as the list.
+    let name = unsafe { CStr::from_ptr(name) };
     // SAFETY: the value has `size` bytes, and lives as long as the list.
     let value = unsafe { bytes_at(value.cast(), size) };
-    (name.into(), value.map(Bytes::copy_from_slice))
+    // A name is always text. Checking for ASCII first is much cheaper than validating UTF-8.
+    if name.to_bytes().is_ascii() {
+        builder.push(name.to_bytes(), value);
+    } else {
+        builder.push(name.to_string_lossy().as_bytes(), value);
+    }
 }
 
 #[cfg(test)]

@@ -1,6 +1,5 @@
 //! RocketMQ-specific fixes that the engine suggests in its warnings.
 
-use bytes::Bytes;
 use keylane_source::Message;
 use keylane_source::advice::Symptom;
 
@@ -26,8 +25,11 @@ pub(super) fn advice(config: &Config, symptom: Symptom<'_>) -> Option<&'static s
 
 /// Returns whether the default key rule falls back to `KEYS` for this message.
 fn falls_back(message: &Message) -> bool {
-    let copy = Bytes::copy_from_slice;
-    let others = message.headers().iter().filter(|(name, _)| *name != KEYS.as_bytes());
-    let others = others.filter_map(|(name, value)| Some((copy(name), copy(value?))));
-    message.key().is_some() && KeyFrom::default().select(&others.collect::<Vec<_>>()).is_none()
+    let mut selection = KeyFrom::ShardingKeyOrKeys.selection();
+    for (name, value) in message.headers().iter().filter(|(name, _)| *name != KEYS.as_bytes()) {
+        if let Some(value) = value {
+            selection.offer(name, value);
+        }
+    }
+    message.key().is_some() && selection.key().is_none()
 }

@@ -85,10 +85,10 @@ pub(crate) fn decode(body: Bytes, plain_max: usize, keeps_unreadable: bool) -> D
                 continue;
             }
             Ok(None) => Stop::Full(body.slice(start..)),
-            Err(error) => {
+            Err((error, stored)) => {
                 messages.truncate(at);
                 if keeps_unreadable {
-                    messages.push(Stored { fault: Some(error), ..raw.message });
+                    messages.push(Stored { fault: Some(error), ..*stored });
                     continue;
                 }
                 Stop::Unreadable(error)
@@ -125,7 +125,7 @@ impl Raw {
         let commit_log_offset = reader.i64("commit log offset")?;
         let flags = reader.i32("flags")?;
         let _born_timestamp_ms = reader.i64("born timestamp")?;
-        reader.slice(host_length(flags & BORN_ON_IPV6 != 0), "born host")?;
+        reader.skip(host_length(flags & BORN_ON_IPV6 != 0), "born host")?;
         let store_timestamp_ms = reader.i64("store timestamp")?;
         let store_host = reader.slice(host_length(flags & STORED_ON_IPV6 != 0), "store host")?;
         let reconsume_times = reader.i32("reconsume times")?;
@@ -157,24 +157,36 @@ impl Raw {
     }
 
     /// Appends the message to `messages`. A batch is expanded into its inner messages. Returns the
-    /// number of decompressed bytes, or `None` if that number would exceed the limit `longest`.
-    fn open(&self, longest: usize, messages: &mut Vec<Stored>) -> Result<Option<usize>, WireError> {
+    /// number of decompressed bytes, or `None` if that number would exceed the limit `longest`. An
+    /// error comes with the message as it is stored.
+    fn open(
+        self,
+        longest: usize,
+        messages: &mut Vec<Stored>,
+    ) -> Result<Option<usize>, (WireError, Box<Stored>)> {
         let offset = self.message.offset;
-        let body = self.plain_body(longest);
-        let body = body.map_err(|error| error.inside(format_args!("offset {offset}")))?;
-        let Some((body, decompressed)) = body else { return Ok(None) };
-        let message = Stored { body, ..self.message.clone() };
+        let plain = match self.plain_body(longest) {
+            Ok(Body::AsStored) => None,
+            Ok(Body::Decompressed(plain)) => Some(plain),
+            Ok(Body::TooLong) => return Ok(None),
+            Err(error) => {
+                return Err((error.inside(format_args!("offset {offset}")), self.message.into()));
+            }
+        };
+        let decompressed = plain.as_ref().map_or(0, Bytes::len);
+        let mut message = self.message;
         if self.flags & INNER_BATCH != 0 && self.flags & NEED_UNWRAP != 0 {
-            unwrap(&message, messages)?;
+            let body = plain.unwrap_or_else(|| message.body.clone());
+            unwrap(&message, body, messages).map_err(|error| (error, message.into()))?;
         } else {
+            message.body = plain.unwrap_or(message.body);
             messages.push(message);
         }
         Ok(Some(decompressed))
     }
 
-    /// Verifies and decompresses the body. Returns the body and the number of decompressed bytes,
-    /// or `None` if that number would exceed the limit `longest`.
-    fn plain_body(&self, longest: usize) -> Result<Option<(Bytes, usize)>, WireError> {
+    /// Verifies the body, and decompresses it up to the limit `longest`.
+    fn plain_body(&self, longest: usize) -> Result<Body, WireError> {
         let Self { message: Stored { body, .. }, checksum, flags } = self;
         // Brokers store 31 bits of the CRC, or zero in some configurations.
         let found = crc32fast::hash(body) & 0x7fff_ffff;
@@ -183,19 +195,24 @@ impl Raw {
             return Err(WireError::new(error));
         }
         if flags & COMPRESSED == 0 || body.is_empty() {
-            return Ok(Some((body.clone(), 0)));
+            return Ok(Body::AsStored);
         }
         match Compression::from_flags(*flags)?.decompress(body, longest)? {
             None if longest >= BODY_MAX => {
                 Err(WireError::new(format!("more than {BODY_MAX} bytes decompressed")))
             }
-            None => Ok(None),
-            Some(plain) => {
-                let length = plain.len();
-                Ok(Some((plain, length)))
-            }
+            None => Ok(Body::TooLong),
+            Some(plain) => Ok(Body::Decompressed(plain)),
         }
     }
+}
+
+/// The plain form of a verified body.
+enum Body {
+    AsStored,
+    Decompressed(Bytes),
+    /// Decompressing it would exceed the caller's limit.
+    TooLong,
 }
 
 fn host_length(ipv6: bool) -> usize {
@@ -204,8 +221,8 @@ fn host_length(ipv6: bool) -> usize {
 
 /// Expands a stored batch. Its messages get consecutive offsets from the batch's offset, and
 /// inherit all fields but the flag, body and properties.
-fn unwrap(batch: &Stored, messages: &mut Vec<Stored>) -> Result<(), WireError> {
-    let mut reader = Reader::new(batch.body.clone());
+fn unwrap(batch: &Stored, plain: Bytes, messages: &mut Vec<Stored>) -> Result<(), WireError> {
+    let mut reader = Reader::new(plain);
     let mut offset = batch.offset;
     while reader.left() > 0 {
         let inner = decode_inner(&mut reader)
@@ -217,8 +234,8 @@ fn unwrap(batch: &Stored, messages: &mut Vec<Stored>) -> Result<(), WireError> {
             .ok_or_else(|| WireError::new(format!("a batch that ends behind {offset}")))?;
     }
     let announced = properties::decode(&batch.properties)
-        .find(|(name, _)| name == properties::INNER_COUNT)
-        .and_then(|(_, count)| std::str::from_utf8(&count).ok()?.parse::<i64>().ok());
+        .find(|(name, _)| *name == properties::INNER_COUNT.as_bytes())
+        .and_then(|(_, count)| std::str::from_utf8(count).ok()?.parse::<i64>().ok());
     match announced {
         Some(count) if count != offset - batch.offset => Err(WireError::new(format!(
             "batch at offset {}: {count} messages announced, {} there",

@@ -1,8 +1,6 @@
 //! Message properties, which are encoded as one string of names and values separated by control
 //! characters.
 
-use bytes::Bytes;
-
 const AFTER_NAME: u8 = 1;
 const AFTER_VALUE: u8 = 2;
 
@@ -27,23 +25,11 @@ pub(crate) const INNER_COUNT: &str = "INNER_NUM";
 
 /// Returns the name-value pairs of a property string, without copying. Like Java's client, it skips
 /// pairs without a name, a value or a separator between them.
-pub(crate) fn decode(properties: &Bytes) -> impl Iterator<Item = (Bytes, Bytes)> {
-    let mut rest = properties.clone();
-    std::iter::from_fn(move || {
-        while !rest.is_empty() {
-            let end = rest.iter().position(|b| *b == AFTER_VALUE).unwrap_or(rest.len());
-            let mut pair = rest.split_to(end);
-            if !rest.is_empty() {
-                let _ = rest.split_to(1);
-            }
-            let Some(name) = pair.iter().position(|b| *b == AFTER_NAME) else { continue };
-            let name = pair.split_to(name);
-            let value = pair.slice(1..);
-            if !name.is_empty() && !value.is_empty() {
-                return Some((name, value));
-            }
-        }
-        None
+pub(crate) fn decode(properties: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
+    properties.split(|byte| *byte == AFTER_VALUE).filter_map(|pair| {
+        let (name, value) = pair.split_at(pair.iter().position(|byte| *byte == AFTER_NAME)?);
+        let value = &value[1..];
+        (!name.is_empty() && !value.is_empty()).then_some((name, value))
     })
 }
 
@@ -69,13 +55,13 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn pairs(text: &'static str) -> Vec<(Bytes, Bytes)> {
-        decode(&Bytes::from_static(text.as_bytes())).collect()
+    fn pairs(text: &'static str) -> Vec<(&'static [u8], &'static [u8])> {
+        decode(text.as_bytes()).collect()
     }
 
     #[test]
     fn pairs_without_name_or_value_are_left_out() {
-        let pair = |name: &'static str, value: &'static str| (name.into(), value.into());
+        let pair = |name: &'static str, value: &'static str| (name.as_bytes(), value.as_bytes());
         assert_eq!(pairs("A\u{1}1\u{2}B\u{1}2\u{2}"), [pair("A", "1"), pair("B", "2")]);
         assert_eq!(pairs("A\u{1}1\u{2}B\u{1}2"), [pair("A", "1"), pair("B", "2")]);
         assert_eq!(pairs("\u{1}1\u{2}B\u{1}\u{2}C\u{2}D\u{1}\u{1}x\u{2}"), [pair("D", "\u{1}x")]);
@@ -88,7 +74,7 @@ mod tests {
             list in proptest::collection::vec(("[^\u{1}\u{2}]{1,8}", "[^\u{1}\u{2}]{1,8}"), 0..8),
         ) {
             let list: Vec<(String, String)> = list;
-            let text = Bytes::from(encode(&list));
+            let text = encode(&list).into_bytes();
             let back: Vec<(String, String)> = decode(&text)
                 .map(|(name, value)| (
                     String::from_utf8(name.to_vec()).unwrap(),
@@ -100,7 +86,7 @@ mod tests {
 
         #[test]
         fn nothing_panics(bytes in proptest::collection::vec(0u8..4, 0..64)) {
-            let _ = decode(&Bytes::from(bytes)).count();
+            let _ = decode(&bytes).count();
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 
 /// A decoding error.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -39,7 +39,7 @@ macro_rules! number {
                 return Err(self.short(what, size_of::<$type>()));
             };
             let number = <$type>::from_be_bytes(*number);
-            let _ = self.0.split_to(size_of::<$type>());
+            self.0.advance(size_of::<$type>());
             Ok(number)
         }
     };
@@ -67,6 +67,15 @@ impl Reader {
             return Err(self.short(what, length));
         }
         Ok(self.0.split_to(length))
+    }
+
+    /// Passes over bytes without the reference count that a slice would take.
+    pub(crate) fn skip(&mut self, length: usize, what: &'static str) -> Result<(), WireError> {
+        if length > self.0.len() {
+            return Err(self.short(what, length));
+        }
+        self.0.advance(length);
+        Ok(())
     }
 
     /// Reads a four-byte length, which must not be negative or exceed the remaining bytes.

@@ -1,5 +1,7 @@
 //! Parked messages that exceed memory go to disk.
 
+mod headers;
+
 use std::iter::repeat_n;
 
 use keylane::{Action, Consumer, Event, Message, Outcome, ProblemKind, listen};

@@ -6,7 +6,6 @@
 //! then waits for its key, follows the failure policy and survives a restart, like any other
 //! message. The response therefore reports that the message is queued, not the listener's result.
 
-use bytes::Bytes;
 use keylane_source::QueueId;
 use serde_json::json;
 
@@ -36,15 +35,15 @@ impl Resend {
             (None, Some(Stop::Damaged(error))) => return Err(error),
             (None, _) => return Err(WireError::new("the request has no message")),
         };
-        let text = |bytes: &Bytes| String::from_utf8_lossy(bytes).into_owned();
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         let index = u32::try_from(stored.queue_id)
             .map_err(|_| WireError::new(format!("a message of queue {}", stored.queue_id)))?;
         let mut properties = properties::decode(&stored.properties);
-        let unique_id = properties.find(|(name, _)| name == properties::UNIQUE_ID);
+        let unique_id = properties.find(|(name, _)| *name == properties::UNIQUE_ID.as_bytes());
         Ok(Self {
             queue: QueueId::on_broker(&text(&stored.topic), request.field("brokerName")?, index),
             commit_log_offset: stored.commit_log_offset,
-            message_id: unique_id.map_or_else(|| message_id(stored), |(_, id)| text(&id)),
+            message_id: unique_id.map_or_else(|| message_id(stored), |(_, id)| text(id)),
         })
     }
 }

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use std::mem;
 
 use bytes::Bytes;
-use keylane_source::{EndOffset, Headers, Message, Offset, Position, QueueId};
+use keylane_source::{EndOffset, HeadersBuilder, Message, MessageParts, Offset, Position, QueueId};
 
 use crate::wire::code::response;
 use crate::wire::message::{self, Stop, Stored};
@@ -198,6 +198,7 @@ impl Decoder {
             is_heavy: false,
         };
         let fallback_key = self.key.fallback(queue);
+        let mut headers = HeadersBuilder::default();
         for message in stored {
             let offset = checked_offset(&message, queue)?;
             if Position::from(offset) < asked {
@@ -211,7 +212,13 @@ impl Decoder {
                 return Ok(found);
             }
             found.position = offset.next();
-            found.messages.extend(self.message(message, queue, offset, fallback_key.as_ref()));
+            found.messages.extend(self.message(
+                message,
+                queue,
+                offset,
+                fallback_key.as_ref(),
+                &mut headers,
+            ));
         }
         let nothing_in_front = found.position == asked;
         match stop {
@@ -271,18 +278,27 @@ impl Decoder {
         queue: QueueId,
         offset: Offset,
         fallback_key: Option<&Bytes>,
+        headers: &mut HeadersBuilder,
     ) -> Option<Message> {
-        // Keep only the first `UNIQ_KEY`, which is the message's own id. For a message sent in a
-        // batch, the broker appends the batch's id as a second value, and when the broker copies
-        // the message, it keeps only the batch's id.
+        headers.clear();
+        let mut selection = self.key.selection();
         let mut has_id = false;
-        let mut list: Vec<(Bytes, Bytes)> = properties::decode(&stored.properties)
-            .filter(|(name, _)| name != properties::UNIQUE_ID || !mem::replace(&mut has_id, true))
-            .collect();
-        let get = |name: &str| list.iter().find(|(known, _)| known == name);
-        if !self.tags.is_empty() {
-            let tag = get(properties::TAGS).map(|(_, tag)| tag);
-            tag.filter(|tag| self.tags.contains(*tag))?;
+        let mut tag = None;
+        for (name, value) in properties::decode(&stored.properties) {
+            // Keep only the first `UNIQ_KEY`, which is the message's own id. For a message sent in
+            // a batch, the broker appends the batch's id as a second value, and when the broker
+            // copies the message, it keeps only the batch's id.
+            if name == properties::UNIQUE_ID.as_bytes() && mem::replace(&mut has_id, true) {
+                continue;
+            }
+            if name == properties::TAGS.as_bytes() {
+                tag.get_or_insert(value);
+            }
+            selection.offer(name, value);
+            headers.push(name, Some(value));
+        }
+        if !self.tags.is_empty() && !tag.is_some_and(|tag| self.tags.contains(tag)) {
+            return None;
         }
         if let Some(fault) = &stored.fault
             && self.unreadable == Unreadable::Skip
@@ -290,26 +306,27 @@ impl Decoder {
             log::error!("{queue}: skipped an unreadable message: {fault}");
             return None;
         }
-        let key = self.key.select(&list).or_else(|| fallback_key.cloned());
+        let mut push_text = |name: &str, text: String| {
+            headers.push(name.as_bytes(), Some(text.as_bytes()));
+        };
         if !has_id {
-            list.push((Bytes::from_static(MESSAGE_ID.as_bytes()), message_id(&stored).into()));
+            push_text(MESSAGE_ID, message_id(&stored));
         }
         if let Some(fault) = &stored.fault {
-            list.push((UNREADABLE.into(), fault.to_string().into()));
+            push_text(UNREADABLE, fault.to_string());
         }
         if stored.flag != 0 {
-            list.push((FLAG.into(), stored.flag.to_string().into()));
+            push_text(FLAG, stored.flag.to_string());
         }
-        let headers: Headers = list.into_iter().map(|(name, value)| (name, Some(value))).collect();
-        let message = Message::new(queue, offset)
-            .with_payload(stored.body)
-            .with_headers(headers)
-            .with_timestamp_ms(stored.store_timestamp_ms)
-            .with_attempts(u32::try_from(stored.reconsume_times).unwrap_or(0));
-        Some(match key {
-            Some(key) => message.with_key(key),
-            None => message,
-        })
+        let key = selection.key().map(|key| stored.properties.slice_ref(key));
+        let parts = MessageParts {
+            key: key.or_else(|| fallback_key.cloned()),
+            payload: Some(stored.body),
+            headers: headers.finish(),
+            timestamp_ms: Some(stored.store_timestamp_ms),
+            attempts: u32::try_from(stored.reconsume_times).unwrap_or(0),
+        };
+        Some(Message::from_parts(queue, offset, parts))
     }
 }
 

@@ -21,8 +21,12 @@ use self::spill::Tail;
 /// allocations.
 pub(crate) const OVERHEAD: usize = size_of::<Held>() * 9 / 8 + 32;
 
-/// The additional memory for each header, and for a key from `route_by` or a tenant's name.
+/// The additional memory for a key from `route_by` or a tenant's name.
 const PART_OVERHEAD: usize = 128;
+/// The additional memory for a message's headers: their allocation, its counts and its prefix.
+const HEADERS_OVERHEAD: usize = 48;
+/// The two lengths of a header, for a name and a value below 16 KiB.
+const HEADER_OVERHEAD: usize = 4;
 
 /// Once a queue has this many messages, it grows and shrinks in small steps. That keeps its spare
 /// capacity within [`OVERHEAD`].
@@ -39,7 +43,10 @@ pub(crate) struct Size {
 impl Size {
     #[inline]
     pub(super) fn of(held: &Held) -> Self {
-        let mut overhead = OVERHEAD + held.message.headers().len() * PART_OVERHEAD;
+        let mut overhead = match held.message.headers().len() {
+            0 => OVERHEAD,
+            headers => OVERHEAD + HEADERS_OVERHEAD + headers * HEADER_OVERHEAD,
+        };
         let name = held.tag.tenant().map(|tenant| tenant.name().len());
         if matches!(held.tag.route(), Route::Custom | Route::Merged) || name.is_some() {
             let lane = held.tag.merged_lane().map_or(0, <[u8]>::len);
