@@ -13,6 +13,7 @@ mod compat;
 pub(crate) mod copy;
 mod crash;
 pub(crate) mod debian;
+mod degraded;
 mod deny;
 pub(crate) mod dist;
 pub(crate) mod examples;

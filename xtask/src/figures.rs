@@ -4,6 +4,7 @@
 //! fills the template with the `tables` of those files, so a change of the page needs no new
 //! measurement.
 
+mod degraded;
 mod figure;
 mod handovers;
 mod list;

@@ -28,7 +28,7 @@ pub(super) fn run(_: Depth) -> Ended<Done> {
                 let mut peers = program(&folder.path().join("release/xtask-engine"), &arguments);
                 peers.env(variable(running), &running.address);
                 let shown = "cargo xtask ci --only handover".to_owned();
-                Report::capture(peers, shown, LIMIT)?.save(&report_file(broker))
+                Report::capture(peers, shown, LIMIT)?.save(&report_file("handover", broker))
             })
         };
         thread::scope(|scope| {
@@ -38,14 +38,15 @@ pub(super) fn run(_: Depth) -> Ended<Done> {
     })
 }
 
-/// Returns the file in which the last passing run saved its results, for `cargo xtask figures`.
-pub(crate) fn report_file(broker: Broker) -> PathBuf {
-    target_folder().join(format!("ci/handover-{}.txt", broker.name()))
+/// Returns the file in which a stage's last passing run saved its results, for `cargo xtask
+/// figures`.
+pub(crate) fn report_file(stage: &str, broker: Broker) -> PathBuf {
+    target_folder().join(format!("ci/{stage}-{}.txt", broker.name()))
 }
 
 /// Builds an optimized load generator in a private folder, where no other build can replace it.
 /// Unoptimized group members would saturate two cores and delay the brokers' replies by seconds.
-fn build() -> Ended<TempDir> {
+pub(super) fn build() -> Ended<TempDir> {
     let folder = TempDir::new_in(target_folder());
     let folder = folder.map_err(|error| Failure::other("create a folder", error))?;
     let mut build = cargo(&["build", "--locked", "--release", "--package", "xtask-engine"]);

@@ -1,4 +1,4 @@
-//! The list of measurements. Without the handovers, they must fit into 40 minutes on two cores.
+//! The list of measurements. Without those of CI stages, they must fit into 40 minutes on two cores.
 //!
 //! The template states each measurement's rows and number of runs, and `tables` rounds its figures
 //! to match.
@@ -18,8 +18,8 @@ pub(super) struct Measurement {
 pub(super) enum Method {
     /// Runs a program with these arguments, on a new broker if it needs one.
     Run(Program, &'static str, Option<Broker>),
-    /// Uses the report of the CI stage `handover` for this broker.
-    Handover(Broker),
+    /// Uses the report of a CI stage for this broker.
+    Stage(&'static str, Broker),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -60,8 +60,8 @@ pub(super) const MEASUREMENTS: &[Measurement] = &[
     on(Kafka, "service", SERVICE, "readme 1 once"),
     on(Kafka, "forwarder", FORWARD, "once"),
     on(Kafka, "memory", FORWARD, "footprint 600000 160000"),
-    Measurement { name: "handover-rocketmq", method: Method::Handover(Rocketmq) },
-    Measurement { name: "handover-kafka", method: Method::Handover(Kafka) },
+    Measurement { name: "handover-rocketmq", method: Method::Stage("handover", Rocketmq) },
+    Measurement { name: "handover-kafka", method: Method::Stage("handover", Kafka) },
 ];
 
 const fn local(name: &'static str, program: Program, arguments: &'static str) -> Measurement {

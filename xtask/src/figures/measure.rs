@@ -1,7 +1,7 @@
 //! Builds and runs measurements, and stores each one's output as soon as it has ended.
 
-use std::cell::LazyCell;
-use std::collections::BTreeSet;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -32,7 +32,8 @@ const BANK: &str = "-p example-bank --bench databases --features example-bank/ka
 
 pub(super) fn all(selected: &[&Measurement]) -> Ended {
     let built = build(selected)?;
-    let stage = LazyCell::new(pass_handover_stage);
+    // A stage measures both brokers, and runs once even if it fails.
+    let stages = RefCell::new(BTreeMap::new());
     each(selected, |measurement| match measurement.method {
         Method::Run(program, arguments, broker) => {
             let mut command = command(program, arguments, &built)?;
@@ -45,10 +46,12 @@ pub(super) fn all(selected: &[&Measurement]) -> Ended {
                 store(command)
             })
         }
-        Method::Handover(broker) => match &*stage {
-            Ok(()) => Report::load(&report_file(broker))?.save(&measurement.file()),
-            Err(failure) => Err(Failure::other("the stage handover", failure)),
-        },
+        Method::Stage(stage, broker) => {
+            match stages.borrow_mut().entry(stage).or_insert_with(|| pass_stage(stage)) {
+                Ok(()) => Report::load(&report_file(stage, broker))?.save(&measurement.file()),
+                Err(failure) => Err(Failure::other(format!("the stage {stage}"), failure)),
+            }
+        }
     })
 }
 
@@ -77,7 +80,7 @@ fn build(selected: &[&Measurement]) -> Ended<Vec<Built>> {
         Method::Run(_, arguments, _) if arguments.starts_with("peers rocketmq") => Some(ROCKETMQ),
         Method::Run(Program::Xtask | Program::Bench { package: "benches", .. }, ..) => Some(ENGINE),
         Method::Run(..) => Some(SERVICE),
-        Method::Handover(_) => None,
+        Method::Stage(..) => None,
     });
     let targets: BTreeSet<_> = targets.collect();
     if targets.is_empty() {
@@ -110,10 +113,11 @@ fn command(program: Program, arguments: &str, built: &[Built]) -> Ended<Command>
     Ok(command)
 }
 
-/// Runs the CI stage `handover`, unless its reports exist and its recorded pass is still valid.
-fn pass_handover_stage() -> Ended {
-    let resume = [Broker::Kafka, Broker::Rocketmq].into_iter().all(|it| report_file(it).exists());
-    let only = Some("handover".to_owned());
+/// Runs a CI stage, unless its reports exist and its recorded pass is still valid.
+fn pass_stage(stage: &str) -> Ended {
+    let resume =
+        [Broker::Kafka, Broker::Rocketmq].into_iter().all(|it| report_file(stage, it).exists());
+    let only = Some(stage.to_owned());
     crate::ci::run_without_skips(&CiFlags { deep: true, only, resume, ..CiFlags::default() })
 }
 

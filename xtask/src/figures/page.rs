@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use super::list::MEASUREMENTS;
-use super::{handovers, round_trip, tables};
+use super::{degraded, handovers, round_trip, tables};
 use crate::folders::root;
 use crate::outcome::{Ended, Failure, say};
 use crate::report::Report;
@@ -67,6 +67,8 @@ fn value(name: &str, reports: &Reports) -> Ended<String> {
         "forwarder" => tables::forwarder(output(name)),
         "memory" => tables::memory(output(name)),
         "handovers" => handovers::summary(output("handover-rocketmq"), output("handover-kafka")),
+        "degraded-rocketmq" => degraded::table("RocketMQ", output(name)),
+        "degraded-kafka" => degraded::table("Kafka", output(name)),
         "adaptive" => tables::adaptive(&read(GOALS)?),
         "plain-loop-misses" => Ok(tables::plain_loop_misses(&read(GOALS)?).to_string()),
         _ => Err(Failure::other(TEMPLATE, "unknown placeholder")),

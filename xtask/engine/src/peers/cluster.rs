@@ -63,9 +63,19 @@ impl Cluster {
         Ok(Self { client, route, name_server: running.address, proxy, servers })
     }
 
-    /// Starts the servers that are not running.
+    /// Starts the servers that are not running, and waits until the first broker is in the routes.
     pub(super) fn up(&self) -> Ended<Running> {
-        self.servers.place.up()
+        // This returns as soon as any broker is.
+        let running = self.servers.place.up()?;
+        let is_listed = |route: Arc<Route>| route.masters().any(|it| it.1 == self.first_broker());
+        let deadline = Instant::now() + Duration::from_secs(180);
+        while !self.client.route("DefaultCluster").is_ok_and(is_listed) {
+            if Instant::now() >= deadline {
+                return Err(Failure::other("start a broker", "it does not register"));
+            }
+            std::thread::sleep(Duration::from_millis(200));
+        }
+        Ok(running)
     }
 
     pub(super) fn client(&self) -> &Client {

@@ -14,9 +14,11 @@ mod table;
 mod traffic;
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::panic::resume_unwind;
 use std::sync::OnceLock;
-use std::thread;
+use std::sync::mpsc::{self, Sender};
+use std::thread::{self, ScopedJoinHandle};
 use std::time::Instant;
 
 use super::handover::launcher::Launcher;
@@ -24,7 +26,7 @@ use super::handover::machine;
 use super::{PeersFlags, write};
 use crate::outcome::{Ended, Failure, say};
 use brokers::Brokers;
-use case::Case;
+use case::{Batch, Case};
 use measures::Measured;
 use script::{Script, Stage};
 use traffic::Traffic;
@@ -43,14 +45,11 @@ pub(super) fn run(flags: &PeersFlags) -> Ended {
     say(&format!("the members' logs are in {}", launcher.logs().display()));
     let brokers = brokers::start(flags.broker, &cases)?;
     let start = Instant::now();
-    let mut runs = Vec::new();
-    for batch in cases.chunk_by(|a, b| a.condition.batch() == b.condition.batch()) {
-        let (batch, stall) = machine::with_longest_stall(|| run_batch(&launcher, &*brokers, batch));
-        runs.extend(batch?);
-        say(&format!("the machine delayed a timer by up to {stall:.1?}"));
-    }
+    let (runs, stall) = machine::with_longest_stall(|| run_batches(&launcher, &*brokers, &cases));
+    let runs = runs?;
     write(&table::markdown(&runs))?;
     say(&format!("{} cases in {} s", runs.len(), start.elapsed().as_secs()));
+    say(&format!("the machine delayed a timer by up to {stall:.1?}"));
     let mut misses = Vec::new();
     for run in &runs {
         misses.extend(judge::misses(run).iter().map(|miss| format!("{}: {miss}", run.case)));
@@ -61,11 +60,40 @@ pub(super) fn run(flags: &PeersFlags) -> Ended {
     Err(Failure::Broken(format!("{} misses\n  {}", misses.len(), misses.join("\n  "))))
 }
 
-/// Runs cases that can share the cluster. Their conditions begin at the same moment.
-fn run_batch(launcher: &Launcher, brokers: &dyn Brokers, cases: &[Case]) -> Ended<Vec<Run>> {
+/// Runs the batches in order. Members that have lost their locks wait for a minute or more at the
+/// end of a case, so the next batch starts meanwhile, unless it takes a broker away.
+fn run_batches(launcher: &Launcher, brokers: &dyn Brokers, cases: &[Case]) -> Ended<Vec<Run>> {
+    thread::scope(|scope| {
+        let mut batches: Vec<ScopedJoinHandle<'_, _>> = Vec::new();
+        let mut runs = Vec::new();
+        for cases in cases.chunk_by(|a, b| a.condition.batch() == b.condition.batch()) {
+            if matches!(cases[0].condition.batch(), Batch::Outage(_)) {
+                for batch in batches.drain(..) {
+                    runs.extend(join(batch)?);
+                }
+            }
+            let (busy, until_idle) = mpsc::channel();
+            batches.push(scope.spawn(move || run_batch(launcher, brokers, cases, busy)));
+            _ = until_idle.recv();
+        }
+        for batch in batches {
+            runs.extend(join(batch)?);
+        }
+        Ok(runs)
+    })
+}
+
+/// Runs cases that can share the cluster. Their conditions begin at the same moment, and `busy` is
+/// dropped when all have ended.
+fn run_batch(
+    launcher: &Launcher,
+    brokers: &dyn Brokers,
+    cases: &[Case],
+    busy: Sender<()>,
+) -> Ended<Vec<Run>> {
     let mut traffic = BTreeMap::new();
     for case in cases {
-        if let std::collections::btree_map::Entry::Vacant(entry) = traffic.entry(case.shape()) {
+        if let Entry::Vacant(entry) = traffic.entry(case.shape()) {
             entry.insert(Traffic::create(brokers, case.shape())?);
         }
     }
@@ -84,15 +112,20 @@ fn run_batch(launcher: &Launcher, brokers: &dyn Brokers, cases: &[Case]) -> Ende
         let start = Instant::now();
         thread::scope(|scope| {
             let outage = scope.spawn(|| script::run_outage(&cases[0], stage(&cases[0]), start));
-            let runs = concurrently(cases.iter().zip(scripts), |(case, script)| {
-                let measured = script.and_then(|script| script.run(start));
+            let scripts = scripts.into_iter().zip(vec![busy; cases.len()]);
+            let runs = concurrently(cases.iter().zip(scripts), |(case, (script, busy))| {
+                let measured = script.and_then(|mut script| {
+                    let observed = script.run(start)?;
+                    drop(busy);
+                    script.finish(observed)
+                });
                 match &measured {
                     Ok(measured) => say(&format!("{case}: {measured}")),
                     Err(failure) => say(&format!("{case}: {failure}")),
                 }
                 Run { case: *case, measured }
             });
-            outage.join().unwrap_or_else(|panic| resume_unwind(panic)).map(|()| runs)
+            join(outage).map(|()| runs)
         })
     })
 }
@@ -105,7 +138,10 @@ fn concurrently<T: Send, R: Send>(
         let run = &run;
         let running: Vec<_> =
             items.into_iter().map(|item| scope.spawn(move || run(item))).collect();
-        let results = running.into_iter().map(|thread| thread.join());
-        results.map(|result| result.unwrap_or_else(|panic| resume_unwind(panic))).collect()
+        running.into_iter().map(join).collect()
     })
+}
+
+fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
+    thread.join().unwrap_or_else(|panic| resume_unwind(panic))
 }

@@ -41,6 +41,9 @@ pub(super) trait Brokers: Sync {
     /// Creates what an operator would create for the case's group.
     fn prepare_group(&self, group: &str, case: &Case) -> Ended;
 
+    /// Limits the bytes that a group's members may fetch, on a broker that has such a quota.
+    fn set_quota(&self, group: &str, megabits: u32) -> Ended;
+
     /// Appends one message per key to each queue, and waits for the acknowledgements.
     fn send(&self, batches: &[(QueueId, Vec<String>)], payload: &[u8]) -> Ended;
 }

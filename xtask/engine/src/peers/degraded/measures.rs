@@ -36,11 +36,12 @@ pub(super) struct Observed {
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Measured {
-    pub(super) faults: Faults,
-    pub(super) repeats_before_deploy: usize,
     /// The messages that never had a successful call.
     pub(super) lost: u64,
-    /// The longest stall of a queue whose broker is healthy and reachable.
+    pub(super) faults: Faults,
+    /// The repeats before the deploy, in queues whose broker is healthy and reachable.
+    pub(super) early_repeats: usize,
+    /// The longest stall of such a queue.
     pub(super) stall: Stall,
     /// The longest stall of any queue, counted from the repair.
     pub(super) recovery: Option<Stall>,
@@ -86,13 +87,15 @@ impl Observed {
         let mut measured = Measured { lost, log_lines, failed_stops, ..Measured::default() };
         let has_troubled = matches!(case.condition,
             Condition::Incident(incident) if incident.is_outage() || incident == Incident::Cut);
+        let is_healthy = |queue| !(has_troubled && traffic.is_troubled(queue));
         let shape = case.shape();
         let sent_us = traffic.sent_us();
         let mut useful_bytes = 0;
         for reports in &self.groups {
             let mut calls: Vec<_> = reports.iter().flat_map(|it| &it.calls).copied().collect();
-            let early = calls.iter().filter(|call| call.start_us < steady.to_us);
-            measured.repeats_before_deploy += Faults::among(early.copied().collect()).repeats;
+            let is_early = |call: &&Call| call.start_us < steady.to_us && is_healthy(call.queue);
+            let early = calls.iter().filter(is_early);
+            measured.early_repeats += Faults::among(early.copied().collect()).repeats;
             measured.faults += Faults::among(calls.clone());
             if case.has_stuck_key() {
                 calls.retain(|call| call.key != 0);
@@ -103,7 +106,7 @@ impl Observed {
                 let after_repair = self.repaired_us.map(|from_us| Span { from_us, ..span });
                 let recovery = after_repair.map(|span| longest_stall(queue, &handled, span));
                 measured.recovery = measured.recovery.max(recovery);
-                if has_troubled && traffic.is_troubled(queue) {
+                if !is_healthy(queue) {
                     continue;
                 }
                 measured.stall = measured.stall.max(longest_stall(queue, &handled, span));
@@ -190,10 +193,10 @@ impl fmt::Display for Stall {
 
 impl fmt::Display for Measured {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { lost, repeats_before_deploy, stall, live_wait, log_lines, .. } = self;
+        let Self { lost, early_repeats, stall, live_wait, log_lines, .. } = self;
         let Faults { repeats, overlaps, reordered } = self.faults;
         write!(f, "{lost} lost, {reordered} out of order, {overlaps} overlaps, ")?;
-        write!(f, "{repeats} repeats ({repeats_before_deploy} before the deploy); ")?;
+        write!(f, "{repeats} repeats ({early_repeats} of healthy queues before the deploy); ")?;
         write!(f, "stall {stall}; live wait {live_wait:.1?}; {log_lines} log lines")?;
         if let Some(share) = self.share {
             write!(f, "; useful share {share:.2}")?;

@@ -22,8 +22,8 @@ use crate::peers::relay::{Link, Relay};
 use crate::peers::timed::now_us;
 
 const BOTTLENECK_ROUND_TRIP: Duration = Duration::from_millis(30);
-/// How long a bottleneck is measured. It exceeds two leases of a RocketMQ lock.
-const STEADY: Duration = Duration::from_secs(70);
+/// How long a bottleneck is measured: two leases of a RocketMQ lock.
+const STEADY: Duration = Duration::from_secs(60);
 /// The bandwidth before a link narrows, and how long it lasts.
 const WIDE: (u32, Duration) = (100, Duration::from_secs(8));
 const REPAIRED_MEGABITS: u32 = 1_000;
@@ -78,6 +78,8 @@ pub(super) struct Script<'a> {
     relays: Vec<Relay>,
     /// The member that the deploy replaces.
     old: Option<MemberId>,
+    /// What the members have logged during the warm-up.
+    earlier_log_lines: usize,
 }
 
 impl<'a> Script<'a> {
@@ -101,7 +103,7 @@ impl<'a> Script<'a> {
                 Link::limited(BOTTLENECK_ROUND_TRIP, megabits)
             }
         };
-        Ok(Self { case, stage, groups, link, relays: Vec::new(), old: None })
+        Ok(Self { case, stage, groups, link, relays: Vec::new(), old: None, earlier_log_lines: 0 })
     }
 
     /// Starts an incident's two members, and waits until they have divided the queues.
@@ -122,11 +124,15 @@ impl<'a> Script<'a> {
         })
     }
 
-    pub(super) fn run(mut self, start: Instant) -> Ended<Measured> {
-        let mut observed = match self.case.condition {
-            Condition::Bottleneck(bottleneck) => self.run_bottleneck(bottleneck)?,
-            Condition::Incident(incident) => self.run_incident(incident, start)?,
-        };
+    /// Runs the condition and the deploy. An incident's schedule counts from `start`.
+    pub(super) fn run(&mut self, start: Instant) -> Ended<Observed> {
+        match self.case.condition {
+            Condition::Bottleneck(bottleneck) => self.run_bottleneck(bottleneck),
+            Condition::Incident(incident) => self.run_incident(incident, start),
+        }
+    }
+
+    pub(super) fn finish(mut self, mut observed: Observed) -> Ended<Measured> {
         if !self.relays.is_empty() && self.link.bytes() < observed.link_bytes_min {
             return Err(Failure::Broken("a member bypassed the relay".to_owned()));
         }
@@ -149,10 +155,12 @@ impl<'a> Script<'a> {
             observed.log_lines += group.log_lines()?;
             observed.groups.push(group.take_reports());
         }
+        observed.log_lines -= self.earlier_log_lines;
         Ok(observed.measure(&self.case, self.stage.traffic))
     }
 
     fn run_bottleneck(&mut self, bottleneck: Bottleneck) -> Ended<Observed> {
+        self.set_kafka_quota(bottleneck.megabits())?;
         for group in (0..self.groups.len()).rev() {
             self.old = Some(self.start_member(group)?);
         }
@@ -175,9 +183,20 @@ impl<'a> Script<'a> {
             thread::sleep(DEPLOY_STEP);
         }
         link.set_megabits(REPAIRED_MEGABITS);
+        self.set_kafka_quota(REPAIRED_MEGABITS)?;
+        for relay in &self.relays {
+            relay.limit_connections(usize::MAX);
+        }
         let span = Span { from_us, to_us: now_us() };
         let megabits = (!has_kafka_quota(&self.case)).then(|| bottleneck.megabits());
         Ok(Observed { span, steady, megabits, link_bytes_min, ..Observed::default() })
+    }
+
+    fn set_kafka_quota(&self, megabits: u32) -> Ended {
+        if !has_kafka_quota(&self.case) {
+            return Ok(());
+        }
+        self.stage.brokers.set_quota(self.groups[0].name(), megabits)
     }
 
     /// Lets the measurement end just after a response rather than just before. One Kafka response
@@ -193,6 +212,7 @@ impl<'a> Script<'a> {
     }
 
     fn run_incident(&mut self, incident: Incident, start: Instant) -> Ended<Observed> {
+        self.earlier_log_lines = self.groups[0].log_lines()?;
         let from_us = now_us();
         let brokers = self.stage.brokers;
         match incident {
@@ -295,7 +315,7 @@ pub(super) fn run_outage(case: &Case, stage: Stage<'_>, start: Instant) -> Ended
         stage.brokers.start_troubled()?;
     }
     stage.repaired_us.get_or_init(now_us);
-    // A RocketMQ broker registers its topics a moment after it starts to serve.
+    // A broker that has been hanging first works through the requests that have piled up.
     thread::sleep(Duration::from_secs(5));
     stage.traffic.set_paused(false);
     Ok(())

@@ -9,6 +9,7 @@ use std::thread;
 use std::time::Duration;
 
 use keylane_source::QueueId;
+use keylane_testkit::workload::Prng;
 use parking_lot::Mutex;
 
 use super::brokers::Brokers;
@@ -77,7 +78,10 @@ impl<'a> Traffic<'a> {
         let sent_us = Mutex::new(vec![Vec::new(); queues.len()]);
         let traffic =
             Self { brokers, shape, queues, is_troubled, is_paused: false.into(), sent_us };
-        let mut remaining = shape.messages / shape.queues as usize;
+        // Kafka does not check the sequence of a producer's first batches. While a new partition's
+        // leader starts, a second batch could overtake the first.
+        traffic.append(0..shape.queues, 1, shape.bytes)?;
+        let mut remaining = shape.messages / shape.queues as usize - 1;
         while remaining > 0 {
             let count = remaining.min(BATCH_BYTES / shape.bytes);
             traffic.append(0..shape.queues, count, shape.bytes)?;
@@ -120,8 +124,9 @@ impl<'a> Traffic<'a> {
         let mut batches = Vec::new();
         for &queue in &queues {
             let end = self.sent_us.lock()[queue].len() as u64;
-            let key = |offset| offset % KEYS_PER_QUEUE * self.queues.len() as u64 + queue as u64;
-            let keys = (end..).take(count).map(|offset| key(offset).to_string());
+            let mut random = Prng::new(end);
+            let mut key = || random.below(KEYS_PER_QUEUE) * self.queues.len() as u64 + queue as u64;
+            let keys = (0..count).map(|_| key().to_string());
             batches.push((self.queues[queue], keys.collect()));
         }
         self.brokers.send(&batches, &vec![b'x'; bytes])?;

@@ -187,7 +187,8 @@ fn source(flags: &GroupMemberFlags) -> Result<Box<dyn Source>, BoxError> {
     match flags.broker {
         #[cfg(feature = "rocketmq")]
         Broker::Rocketmq => {
-            let mut config = keylane_rocketmq::Config::new([address], group);
+            let mut config = keylane_rocketmq::Config::new([address], group)
+                .key(keylane_rocketmq::KeyFrom::ShardingKeyOrKeys);
             for topic in topics.split(',') {
                 config = config.subscribe(topic, "*");
             }

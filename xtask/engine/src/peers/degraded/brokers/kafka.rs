@@ -16,7 +16,7 @@ use super::Brokers;
 use crate::brokers::{KafkaCluster, KafkaNode};
 use crate::folders::unused_folder;
 use crate::outcome::{Ended, Failure, say};
-use crate::peers::degraded::case::{Bottleneck, Case, Condition, Route};
+use crate::peers::degraded::case::{Case, Route};
 use crate::peers::degraded::traffic::Placement;
 
 const NODES: u8 = 3;
@@ -70,13 +70,14 @@ impl Kafka {
         let metadata: BaseConsumer = rdkafka::ClientConfig::new()
             .set("bootstrap.servers", &address)
             .set("group.id", "peers")
-            .set("log_level", "0")
+            .set_log_level(rdkafka::config::RDKafkaLogLevel::Emerg)
             .create()
             .map_err(failed("connect"))?;
         // The first lookup creates the topic of offsets, whose only partition has the coordinator.
         let mut any = TopicPartitionList::new();
         any.add_partition("peers", 0);
-        metadata.committed_offsets(any, TIMEOUT).map_err(failed("find the coordinator"))?;
+        // It fails if it overtakes the coordinator's start, which does not matter here.
+        _ = metadata.committed_offsets(any, TIMEOUT);
         let coordinator = preferred_leaders(&metadata, "__consumer_offsets")?[0];
         let troubled = nodes.iter().find(|node| i32::from(node.id) == coordinator).cloned();
         let troubled = troubled.ok_or_else(|| failed("find the coordinator")(coordinator))?;
@@ -135,13 +136,14 @@ impl Brokers for Kafka {
             .collect())
     }
 
-    fn prepare_group(&self, group: &str, case: &Case) -> Ended {
-        if case.condition != Condition::Bottleneck(Bottleneck::Quota) {
-            return Ok(());
-        }
+    fn prepare_group(&self, _: &str, _: &Case) -> Ended {
+        Ok(())
+    }
+
+    fn set_quota(&self, group: &str, megabits: u32) -> Ended {
         // Each broker enforces the quota by itself.
-        let bytes = f64::from(Bottleneck::Quota.megabits()) * 125_000.0 / f64::from(NODES);
-        set_quota(self.troubled_address(), group, bytes.round()).map_err(failed("set a quota"))
+        let bytes = f64::from(megabits) * 125_000.0 / f64::from(NODES);
+        alter_quota(self.troubled_address(), group, bytes.round()).map_err(failed("set a quota"))
     }
 
     fn send(&self, batches: &[(QueueId, Vec<String>)], payload: &[u8]) -> Ended {
@@ -151,12 +153,12 @@ impl Brokers for Kafka {
                 self.producer.send(record.key(key.as_bytes())).map_err(failed("send"))?;
             }
         }
-        self.producer.flush(2 * TIMEOUT).map_err(failed("send"))
+        self.producer.flush(5 * TIMEOUT).map_err(failed("send"))
     }
 }
 
 /// Sends AlterClientQuotas in version 0, which rdkafka does not expose.
-fn set_quota(server: &str, client_id: &str, bytes_per_second: f64) -> io::Result<()> {
+fn alter_quota(server: &str, client_id: &str, bytes_per_second: f64) -> io::Result<()> {
     let string = |text: &str| -> io::Result<Vec<u8>> {
         let length = i16::try_from(text.len()).map_err(io::Error::other)?;
         Ok([&length.to_be_bytes(), text.as_bytes()].concat())

@@ -8,7 +8,7 @@ use keylane_source::QueueId;
 
 use super::Brokers;
 use crate::brokers::Access;
-use crate::outcome::Ended;
+use crate::outcome::{Ended, Failure};
 use crate::peers::cluster::Cluster;
 use crate::peers::degraded::case::{Case, Route};
 use crate::peers::degraded::traffic::Placement;
@@ -77,6 +77,10 @@ impl Brokers for RocketMq {
             self.0.create_topic(&state_topic(group), 1, "NORMAL")?;
         }
         Ok(())
+    }
+
+    fn set_quota(&self, _: &str, _: u32) -> Ended {
+        Err(Failure::other("set a quota", "RocketMQ has none"))
     }
 
     fn send(&self, batches: &[(QueueId, Vec<String>)], payload: &[u8]) -> Ended {
