@@ -25,8 +25,8 @@
 //! ```
 //!
 //! [`Intake`], [`Lanes`], [`InFlight`] and [`Scheduler`] own the state, and the shard moves
-//! messages between them. [`disposition::decide`] chooses what happens to a message that has not
-//! succeeded.
+//! messages between them. A message's [failure state](super::shared::failure) decides whether it is
+//! retried, and [`disposition::decide`] applies the policy and the epoch's phase.
 //!
 //! | module | job |
 //! | --- | --- |
@@ -38,7 +38,7 @@
 //! | [`cut`] | takes the other messages out of a call that hangs |
 //! | [`verdict`], [`settle`] | the listener's results; applies them and sets completion bits |
 //! | [`disposition`], [`dispose`] | chooses the action after a failure; executes it |
-//! | [`retry`], [`split`] | backoff; splits a failed batch to find its bad messages |
+//! | [`split`] | splits a failed batch to find its bad messages |
 //! | [`lane`], [`keys`], [`waiting`], [`held`] | the messages that wait behind their key |
 //!
 //! Optional features and reports:
@@ -116,7 +116,6 @@ mod pace;
 mod parked;
 mod progress;
 mod refusals;
-pub(crate) mod retry;
 mod review;
 mod schedule;
 mod scheduler;
@@ -155,6 +154,7 @@ use self::tickets::TicketPermits;
 use super::flow::admission::Flow;
 use super::shared::chunk::Chunk;
 use super::shared::effects::Effects;
+pub(crate) use super::shared::failure::retry;
 use crate::config::{FailurePolicy, Refused};
 use crate::telemetry::HotKeys;
 

@@ -13,6 +13,7 @@ pub(crate) mod chunk;
 pub(crate) mod effects;
 pub(crate) mod ending;
 pub(crate) mod epoch;
+pub(crate) mod failure;
 pub(crate) mod gate;
 pub(crate) mod history;
 pub(crate) mod key_span;

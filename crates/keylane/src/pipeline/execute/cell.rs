@@ -290,7 +290,7 @@ impl ShardCell {
         let shared = &signal.shared;
         let mut verdict = Verdict::from_final_result(handled).unless_lost(&signal.epoch, offset);
         if signal.reason().is_some() {
-            verdict.excuse();
+            verdict.cancel();
         }
         self.change(shared, |shard, out| shard.settle_ticket(id, verdict, shared.clock.now(), out));
     }

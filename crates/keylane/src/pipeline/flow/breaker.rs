@@ -21,6 +21,7 @@ use super::evidence::Evidence;
 use crate::config::CircuitBreaker;
 use crate::metrics::BreakerState;
 use crate::observer::Event;
+use crate::pipeline::shared::failure::Exhaustion;
 
 /// The first delay between probes.
 const PROBE_FIRST: Duration = Duration::from_millis(1);
@@ -37,19 +38,6 @@ const GRACE_STEP: Duration = Duration::from_millis(20);
 /// If several keys fail and nothing succeeds for this long, that counts as an outage even if the
 /// breaker has not opened.
 pub(super) const OUTAGE_MIN: Duration = Duration::from_millis(100);
-
-/// What happens to a message that has exhausted its retries.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Exhaustion {
-    /// The failure policy applies.
-    Confirmed,
-    /// An outage may be starting: check again after this delay.
-    Undecided(Duration),
-    /// There is an outage: the message is retried.
-    Excused,
-    /// The dead-letter budget is used up: the message is retried.
-    OverBudget,
-}
 
 #[derive(Debug)]
 enum State {

@@ -8,7 +8,7 @@ use smallvec::SmallVec;
 use super::KeyHash;
 use super::adaptive::AdaptiveLimit;
 use super::breaker::{Breaker, ConcurrentCalls, OUTAGE_MIN};
-use crate::pipeline::shared::chunk::FailureRecord;
+use crate::pipeline::shared::failure::Observation;
 use crate::pipeline::shared::tenant::{Tenant, TenantId};
 
 /// The number of calls in the moving average of the latency.
@@ -66,9 +66,18 @@ impl Latency {
     }
 }
 
+/// A failed message of a call. Flow control completes the observation, and the shard applies it.
+#[derive(Debug)]
+pub(crate) struct FailedMessage {
+    /// The message's index in its call.
+    pub(crate) index: usize,
+    pub(crate) key: KeyHash,
+    pub(crate) observation: Observation,
+}
+
 /// The result of a call or a ticket.
 #[derive(Debug)]
-pub(crate) struct CallReport<'a> {
+pub(crate) struct CallReport {
     pub(super) started: Instant,
     pub(super) took: Duration,
     pub(super) has_timed_out: bool,
@@ -79,7 +88,7 @@ pub(crate) struct CallReport<'a> {
     /// The latency of the shard's successful calls since its last report.
     pub(super) unreported: Latency,
     pub(crate) succeeded: SmallVec<[KeyHash; 1]>,
-    pub(crate) failed: SmallVec<[(KeyHash, &'a mut FailureRecord); 1]>,
+    pub(crate) failed: SmallVec<[FailedMessage; 1]>,
     pub(crate) dead_letters: SmallVec<[KeyHash; 1]>,
     /// The call's error. It is also set if a batch failed as a whole, which implicates no single
     /// key.
@@ -106,7 +115,7 @@ pub(crate) struct CallReport<'a> {
     pub(crate) other_successes: usize,
 }
 
-impl CallReport<'_> {
+impl CallReport {
     pub(crate) fn new(
         started: Instant,
         took: Duration,
@@ -156,7 +165,8 @@ impl CallReport<'_> {
             breaker.record_success(self.is_retry, started, now);
         }
         let mut keys = SmallVec::<[KeyHash; 1]>::new();
-        for (key, blame) in &mut self.failed {
+        for FailedMessage { key, observation, .. } in &mut self.failed {
+            let blame = &mut observation.suspicion;
             let first_failure = *blame.first_failure.get_or_insert(now);
             breaker.await_evidence(first_failure);
             match attribution {
@@ -200,7 +210,8 @@ impl CallReport<'_> {
 
     /// Records for each failed message whether a call has succeeded since its previous failure.
     pub(super) fn find_witnesses(&mut self, breaker: &mut Breaker, now: Instant) {
-        for (_, blame) in &mut self.failed {
+        for failed in &mut self.failed {
+            let blame = &mut failed.observation.suspicion;
             let previous = blame.last_failure.replace(now);
             blame.is_witnessed = previous.is_some_and(|at| breaker.worked_since(at));
         }

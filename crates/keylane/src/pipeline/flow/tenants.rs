@@ -23,13 +23,13 @@ use keylane_source::SourceWaker;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
-use super::breaker::Exhaustion;
 use super::permits::Waiter;
 use super::report::CallReport;
 use super::rules::Rules;
 use crate::config::{Config, Effect, Limits, Rate, Rule, Tenants};
 use crate::control::{TenantStatus, TenantUsage};
 use crate::observer::Event;
+use crate::pipeline::shared::failure::Exhaustion;
 use crate::pipeline::shared::tenant::{Tenant, TenantId, id_hasher};
 
 mod account;
@@ -343,7 +343,7 @@ impl TenantTable {
     /// has no breaker.
     pub(super) fn record(
         &self,
-        report: &mut CallReport<'_>,
+        report: &mut CallReport,
         is_outage: bool,
         now: Instant,
     ) -> Option<Standing> {

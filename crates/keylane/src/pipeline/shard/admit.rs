@@ -215,7 +215,7 @@ impl Shard {
         let calls = self.in_flight.calls().map(|(call, since)| (call.tags.first(), since));
         calls.chain(tickets).map(|(tag, started)| RunningCall {
             started,
-            failed_at: tag.and_then(|tag| tag.failure_record().first_failure),
+            failed_at: tag.and_then(|tag| tag.failure().suspicion().first_failure),
         })
     }
 

@@ -94,6 +94,6 @@ impl Shard {
         }
         let attempts = message.attempts().saturating_add(tag.failed_attempts());
         let limit = self.settings.failure.limit();
-        limit.is_some_and(|limit| attempts >= limit.get()) || tag.failure_record().is_exhausted
+        limit.is_some_and(|limit| attempts >= limit.get()) || tag.failure().is_exhausted()
     }
 }

@@ -57,7 +57,7 @@ impl Head<'_> {
     }
 
     fn since(&self) -> Option<Instant> {
-        let failed_at = self.tag.extra.as_ref().and_then(|extra| extra.failed_at);
+        let failed_at = self.tag.failed_at();
         let pulled_at = self.lane.and_then(|lane| lane.rest.front()?.pulled_at);
         [failed_at, pulled_at, self.active_since].into_iter().flatten().min()
     }

@@ -10,6 +10,7 @@ use super::held::Held;
 use super::lane::Wait;
 use crate::config::Exhausted;
 use crate::observer::Event;
+use crate::pipeline::shared::failure::Input;
 
 const CRASHED: &str = "crashed the process twice while running alone";
 
@@ -21,14 +22,11 @@ impl Shard {
         let (queue, offset, key) = self.name(&held);
         fill.out.events.push(Event::CrashBlamed { queue, offset, key });
         let error: Arc<str> = CRASHED.into();
-        held.tag.note_error(Arc::clone(&error));
-        let fate = match self.settings.failure.exhausted {
-            Exhausted::DeadLetter if !self.settings.has_sink => Fate::Retry(Some(Wait::Refused)),
-            _ => {
-                (0..2).for_each(|_| held.tag.count_attempt());
-                Fate::Exhausted(error)
-            }
-        };
+        let is_held =
+            self.settings.failure.exhausted == Exhausted::DeadLetter && !self.settings.has_sink;
+        let crashes = if is_held { 0 } else { 2 };
+        held.tag.apply(Input::Crashed { error: Arc::clone(&error), crashes });
+        let fate = if is_held { Fate::Retry(Some(Wait::Refused)) } else { Fate::Exhausted(error) };
         self.dispose(held, fate, fill.now, fill.out);
     }
 

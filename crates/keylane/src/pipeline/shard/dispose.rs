@@ -14,9 +14,9 @@ use super::retry::Retry;
 use super::verdict::Scope;
 use super::{Shard, ShardSettings, Verdict};
 use crate::observer::Event;
-use crate::pipeline::flow::breaker::Exhaustion;
 use crate::pipeline::shared::effects::Effects;
 use crate::pipeline::shared::epoch::Phase;
+use crate::pipeline::shared::failure::{Exhaustion, Input, Limits};
 use crate::report::ShownKey;
 use crate::time::LONGEST;
 
@@ -57,7 +57,7 @@ impl Shard {
                 self.lanes.release(&held);
             }
             Verdict::Skip(reason) => {
-                held.tag.count_attempt();
+                held.tag.apply(Input::Dismissed);
                 self.skip(&held, reason, out);
             }
             Verdict::Failed { error, requested_delay, panicked } => {
@@ -73,8 +73,7 @@ impl Shard {
             Verdict::Excused { error, requested_delay, panicked } => {
                 self.stats.failed += 1;
                 self.stats.panicked(panicked);
-                held.tag.note_error(Arc::clone(&error));
-                held.tag.failure_record_mut().is_exhausted = false;
+                held.tag.apply(Input::Excused(Arc::clone(&error)));
                 let error = error.to_string();
                 out.events.push(Event::Excused { queue, offset, key, error, panicked });
                 let wait =
@@ -109,7 +108,8 @@ impl Shard {
     ) {
         let delay = delay.clamp(POSTPONE_MIN, LONGEST);
         self.stats.postponed += 1;
-        held.tag.note_postponement(now);
+        let is_throttled = matches!(scope, Some(Scope::Unknown));
+        held.tag.apply(Input::Postponed { is_throttled, now });
         let (queue, offset, key) = self.name(&held);
         out.events.push(Event::Postponed { queue, offset, key, delay });
         let mut own_delay = delay;
@@ -121,7 +121,6 @@ impl Shard {
                 (Some(Scope::Tenant), Some((table, tenant))) => table.hold(tenant, delay, now),
                 (Some(_), _) => flow.hold_all(delay, now),
             }
-            held.tag.failure_record_mut().is_throttled = matches!(scope, Some(Scope::Unknown));
             if matches!(scope, Some(Scope::Tenant | Scope::All)) {
                 own_delay = POSTPONE_MIN; // The hold delays it, and can be released early.
             }
@@ -138,9 +137,14 @@ impl Shard {
         out: &mut Effects,
     ) {
         if self.settings.has_sink {
-            held.tag.count_attempt(); // The attempt that requested the dead letter.
+            held.tag.apply(Input::Dismissed);
         }
         self.dispose(held, Fate::DeadLetter(reason), now, out);
+    }
+
+    pub(super) fn limits(&mut self, now: Instant) -> Limits<'_> {
+        let outage_time = self.outage_time(now);
+        Limits { policy: &self.settings.failure, random: &mut self.random, outage_time, now }
     }
 
     /// Counts a failed attempt, then schedules the retry or handles the exhausted message.
@@ -152,22 +156,16 @@ impl Shard {
         out: &mut Effects,
     ) {
         let Failure { error, requested_delay, panicked } = failure;
-        held.tag.count_attempt();
-        let failing_since = held.tag.failing_since(self.outage_time(now), now);
-        let failing_for = now.saturating_duration_since(failing_since);
-        held.tag.note_error(Arc::clone(&error));
+        let retry = held.tag.apply(Input::Failed {
+            error: Arc::clone(&error),
+            requested_delay,
+            earlier_attempts: held.message.attempts(),
+            limits: self.limits(now),
+        });
         self.stats.failed += 1;
         self.stats.panicked(panicked);
         let (attempts, shard) = (held.attempts(), self.settings.index);
-        let delay = match self.settings.failure.next(
-            attempts,
-            failing_for,
-            requested_delay,
-            &mut self.random,
-        ) {
-            Retry::Again(delay) if !held.tag.failure_record().is_exhausted => Some(delay),
-            Retry::Again(_) | Retry::Exhausted => None,
-        };
+        let delay = retry.and_then(Retry::delay);
         let is_open = held.epoch.phase() == Phase::Open;
         let again_in = delay.filter(|_| is_open && !self.draining);
         let (queue, offset, key) = self.name(&held);
@@ -199,7 +197,7 @@ impl Shard {
         now: Instant,
         out: &mut Effects,
     ) {
-        let fate = match self.review_exhausted(&mut held, now) {
+        let fate = match self.review_exhausted(&mut held, &error, now) {
             Exhaustion::Confirmed => Fate::Exhausted(error),
             Exhaustion::Undecided(delay) => Fate::Retry(Some(Reason::Backoff.until(now + delay))),
             // Use a timer to keep the retry out of the call that is being filled. That call may
@@ -216,7 +214,6 @@ impl Shard {
                     again_in,
                     error: error.to_string(),
                 });
-                held.tag.note_error(error);
                 Fate::Retry(Some(Reason::OverBudget.until(now + again_in)))
             }
         };

@@ -13,6 +13,7 @@ use super::{Shard, history};
 use crate::pipeline::shared::chunk::{Chunk, Entry, LaneName, Route, Run};
 use crate::pipeline::shared::effects::Effects;
 use crate::pipeline::shared::epoch::Epoch;
+use crate::pipeline::shared::failure::Input;
 use crate::pipeline::shared::tenant::TenantId;
 
 /// While messages are sorted into lanes to form batches of one key, every n-th call goes to a
@@ -286,8 +287,10 @@ impl Shard {
 
     #[inline]
     fn add_to_call(&mut self, mut held: Held, fill: &mut Fill<'_>) {
-        if fill.is_probe && held.pulled_at.is_some() {
-            held.tag.failure_record_mut().fetched_at = held.pulled_at;
+        if fill.is_probe
+            && let Some(fetched_at) = held.pulled_at
+        {
+            held.tag.apply(Input::Probes { fetched_at });
         }
         debug_assert!(fill.accepts(held.batching), "{held:?} cannot join {:?}", fill.call);
         (fill.call.batching, fill.size) = (held.batching, fill.size.min(held.batching.limit()));

@@ -8,6 +8,7 @@ use keylane_source::Message;
 use super::split::Batching;
 use crate::pipeline::shared::chunk::{Entry, LaneName, Run, Tag};
 use crate::pipeline::shared::epoch::Epoch;
+use crate::pipeline::shared::failure::Input;
 use crate::pipeline::shared::page::Page;
 
 /// A waiting message, with its epoch and the page that has its completion bit.
@@ -79,19 +80,19 @@ impl Held {
 
     /// Undoes the effects of failures that were due to an outage.
     pub(super) fn refund(&mut self) {
-        self.batching = if self.tag.failure_record().is_suspect && self.batching != Batching::Normal
-        {
-            Batching::Retry
-        } else {
-            Batching::Normal
-        };
-        self.tag.refund();
+        self.batching =
+            if self.tag.failure().suspicion().is_suspect && self.batching != Batching::Normal {
+                Batching::Retry
+            } else {
+                Batching::Normal
+            };
+        self.tag.apply(Input::Outage);
     }
 
     /// Returns when the message began to wait. This is the time of its fetch if it has not been
     /// delivered yet, and otherwise the time of its first failure or postponement.
     pub(super) fn waiting_since(&self) -> Option<Instant> {
-        let blame = self.tag.failure_record();
+        let blame = self.tag.failure().suspicion();
         let tag = &self.tag;
         let times = [
             self.pulled_at,

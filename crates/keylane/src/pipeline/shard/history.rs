@@ -8,8 +8,9 @@ use keylane_source::Message;
 
 use super::admit::ShardFlow;
 use super::{Call, Shard, Verdict, Verdicts};
-use crate::pipeline::shared::chunk::{FailureRecord, Tag};
+use crate::pipeline::shared::chunk::Tag;
 use crate::pipeline::shared::epoch::Epoch;
+use crate::pipeline::shared::failure::{Input, Restored};
 use crate::pipeline::shared::history::PastFailure;
 
 impl Shard {
@@ -34,11 +35,11 @@ impl Shard {
         let waiting = waiting.map(|held| (&held.message, &held.tag, &*held.epoch));
         let running = self.in_flight.messages().map(|it| (it.message, it.tag, it.epoch));
         for (message, tag, of) in waiting.chain(running) {
-            let age = tag.failing_for(outage_time, now);
+            let age = tag.failure().failing_for(outage_time, now);
             let Some(age) = age.filter(|_| of.number == epoch.number) else { continue };
-            let FailureRecord { is_suspect, malformed_since, .. } = tag.failure_record();
+            let is_suspect = tag.failure().suspicion().is_suspect;
             // The wait of a malformed message does not count if it later fails for another reason.
-            let is_refund_due = malformed_since.is_some()
+            let is_refund_due = tag.failure().malformed_since().is_some()
                 || self.flow.as_ref().is_some_and(|flow| flow.shared.is_refund_due(tag));
             if is_suspect || !is_refund_due {
                 history.save(message, PastFailure { age, ended_at: now, openings, is_suspect });
@@ -74,24 +75,17 @@ pub(super) fn restore(
     if !epoch.is_open() {
         return;
     }
-    let history = &epoch.history;
-    // For a message that waited behind its tenant's open breaker, count from its earliest fetch.
-    if tag.failure_record().fetched_at.is_some()
-        && let Some(earlier) = history.fetched_by(message.offset())
-    {
-        tag.failure_record_mut().fetched_at = Some(earlier);
+    let is_probe = tag.failure().suspicion().fetched_at.is_some();
+    let fetched_at = if is_probe { epoch.history.fetched_by(message.offset()) } else { None };
+    let past = epoch.history.take(message);
+    if fetched_at.is_none() && past.is_none() {
+        return;
     }
-    let Some(past) = history.take(message) else { return };
-    let has_opened = |flow: &ShardFlow| {
+    let has_opened = flow.zip(past).is_some_and(|(flow, past)| {
         let tenant = flow.shared.tenants.as_ref().zip(tag.tenant());
         flow.shared.view().openings != past.openings
             || tenant.is_some_and(|(table, tenant)| table.has_opened_since(tenant, past.ended_at))
-    };
-    if past.is_suspect {
-        tag.failure_record_mut().is_suspect = true;
-    } else if flow.is_some_and(has_opened) {
-        return;
-    }
+    });
     let outage_time = flow.map_or(Duration::ZERO, |flow| flow.shared.outage_time(now));
-    tag.set_failed_at(now.checked_sub(past.age).unwrap_or(now), outage_time);
+    tag.apply(Input::Restored(Restored { fetched_at, past, has_opened, outage_time, now }));
 }

@@ -15,8 +15,9 @@ use super::waiting::Waiting;
 use super::{Shard, ShardStats};
 use crate::control::TenantStatus;
 use crate::health::cause_of;
-use crate::pipeline::shared::chunk::{LastResult, Tag};
+use crate::pipeline::shared::chunk::Tag;
 use crate::pipeline::shared::epoch::Epoch;
+use crate::pipeline::shared::failure::LastResult;
 use crate::pipeline::shared::tenant::{Tenant, TenantId};
 use crate::report::{Abandoned, HoldingState, ShownKey};
 
@@ -332,7 +333,7 @@ impl Shard {
         });
         let describe = |head: &Held, sink_error: Option<&String>| {
             let (place, attempts) = (self.place(&head.message, &head.tag), head.attempts());
-            let is_suspended = head.tag.failure_record().last_result == LastResult::Suspended;
+            let is_suspended = head.tag.failure().last_result() == LastResult::Suspended;
             let mut text = match attempts {
                 0 if is_suspended => format!("{place}, failed in a batch, which will be split"),
                 0 => format!("{place}, refused by the service"),

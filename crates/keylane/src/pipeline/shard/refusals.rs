@@ -11,17 +11,11 @@ use super::Shard;
 use super::dispose::Failure;
 use super::held::Held;
 use super::lane::{Reason, Watch};
+use super::retry::{MALFORMED_CHECK_MAX, Retry, malformed_delay};
 use super::verdict::{Cause, Refusal};
 use crate::observer::Event;
-use crate::pipeline::shared::chunk::LastResult;
 use crate::pipeline::shared::effects::Effects;
-
-/// The bounds on the interval at which a malformed message checks whether the dead-letter budget
-/// has room. Within these bounds, the interval equals the time that the message has already waited.
-/// At the upper bound, a queue's waiting messages also take turns to call the listener. If they
-/// block every key, only a call can show that the cause is gone.
-const MALFORMED_CHECK_MIN: Duration = Duration::from_millis(20);
-const MALFORMED_CHECK_MAX: Duration = Duration::from_secs(10);
+use crate::pipeline::shared::failure::Input;
 
 /// How often a message checks whether other calls succeed, while it waits for a delay that the
 /// service has requested. Such a success ends the wait.
@@ -38,25 +32,19 @@ impl Shard {
     ) {
         let Refusal { error, cause, is_excused } = refusal;
         self.stats.failed += 1;
-        // The time of an outage does not count towards `give_up_after`.
-        let failing_since =
-            if is_excused { now } else { held.tag.failing_since(self.outage_time(now), now) };
-        let failing_for = now.saturating_duration_since(failing_since);
-        held.tag.note_error(Arc::clone(&error));
-        let is_unavailable = matches!(cause, Cause::Unavailable { .. });
-        if is_unavailable && !is_excused && self.has_waited_enough(&held, failing_for) {
-            held.tag.count_attempt();
+        let retry = held.tag.apply(Input::Refused {
+            error: Arc::clone(&error),
+            is_rejected: matches!(cause, Cause::OverBudget),
+            is_excused,
+            limits: self.limits(now),
+        });
+        let Some(backoff) = retry.and_then(Retry::delay) else {
             return self.exhaust(held, Failure::of(error), now, out);
-        }
-        if self.flow.is_some() {
-            held.tag.failure_record_mut().is_exhausted = false;
-        }
-        let backoff = self.settings.failure.delay_after(failing_for, &mut self.random);
+        };
         let (queue, offset, key) = self.name(&held);
         let error = error.to_string();
         let wait = match cause {
             Cause::OverBudget => {
-                held.tag.failure_record_mut().last_result = LastResult::Rejected;
                 out.events.push(Event::OverBudget { queue, offset, key, again_in: backoff, error });
                 (!is_excused).then(|| Reason::OverBudget.until(now + backoff))
             }
@@ -77,14 +65,6 @@ impl Shard {
         self.retry(held, wait, now, out);
     }
 
-    /// Returns whether `give_up_after` has expired for a message whose service is unavailable. This
-    /// requires evidence that the service works for other messages.
-    fn has_waited_enough(&self, held: &Held, failing_for: Duration) -> bool {
-        let blame = held.tag.failure_record();
-        let is_late = self.settings.failure.give_up_after.is_some_and(|limit| failing_for >= limit);
-        blame.is_abandoned || (is_late && blame.is_witnessed)
-    }
-
     /// Dead-letters a malformed message, or makes it wait for the dead-letter budget.
     pub(super) fn judge_malformed(
         &mut self,
@@ -100,13 +80,13 @@ impl Shard {
             }
             return self.dead_letter(held, DeadLetterReason::Listener(reason), now, out);
         }
-        let since = held.tag.failing_since(self.outage_time(now), now);
         let (queue, offset, key) = self.name(&held);
         let error = reason.to_string();
-        let again_in = self.malformed_delay(since, now);
+        let retry = held.tag.apply(Input::Malformed { error: reason, limits: self.limits(now) });
+        let again_in =
+            retry.and_then(Retry::delay).expect("a malformed message is never exhausted");
         out.events.push(Event::OverBudget { queue, offset, key, again_in, error });
-        held.tag.note_error(reason);
-        held.tag.failure_record_mut().malformed_since.get_or_insert(now);
+        let since = held.tag.failed_at().unwrap_or(now);
         let watch = Watch::Malformed { since, failed_at: now };
         self.retry(held, Some(Reason::Watching(watch).until(now + again_in)), now, out);
     }
@@ -115,7 +95,7 @@ impl Shard {
         // Without a sink, the message is not dead-lettered but counts as a failed attempt, which
         // needs no budget.
         let Some(flow) = self.flow.as_ref().filter(|_| self.settings.has_sink) else { return true };
-        let waits_since = held.tag.failure_record().malformed_since;
+        let waits_since = held.tag.failure().malformed_since();
         flow.shared.admit_malformed(&held.message, &held.epoch, waits_since, now)
     }
 
@@ -131,7 +111,7 @@ impl Shard {
         now: Instant,
     ) -> bool {
         let Some(flow) = &self.flow else { return true };
-        let waits_since = held.tag.failure_record().malformed_since;
+        let waits_since = held.tag.failure().malformed_since();
         if flow.shared.has_room_for_malformed(&held.message, &held.epoch, waits_since) {
             return true;
         }
@@ -141,15 +121,6 @@ impl Shard {
         let queue = &held.epoch.readable;
         let failed_at = flow.shared.stamp(failed_at);
         failed_at.is_some_and(|at| queue.has_succeeded_since(at)) || queue.take_turn(now)
-    }
-
-    /// Returns the time until a malformed message's next check. At the upper bound it is random, so
-    /// that a queue's turns go to different messages.
-    fn malformed_delay(&mut self, since: Instant, now: Instant) -> Duration {
-        match now.saturating_duration_since(since) {
-            waited if waited < MALFORMED_CHECK_MAX => waited.max(MALFORMED_CHECK_MIN),
-            _ => MALFORMED_CHECK_MAX.mul_f64(1.0 - self.random.fraction() / 2.0),
-        }
     }
 
     /// Ends the waits for the dead-letter budget, after an operator has lifted it. Returns the
@@ -168,8 +139,9 @@ impl Shard {
         let wait = match watch {
             Watch::Malformed { since, failed_at } => {
                 let is_due = self.is_malformed_due(&held, since, failed_at, now);
-                (!is_due)
-                    .then(|| Reason::Watching(watch).until(now + self.malformed_delay(since, now)))
+                let waited = now.saturating_duration_since(since);
+                let delay = (!is_due).then(|| malformed_delay(waited, &mut self.random));
+                delay.map(|delay| Reason::Watching(watch).until(now + delay))
             }
             Watch::RetryAfter { until } if now >= until || self.has_worked_since_failure(&held) => {
                 None
@@ -182,7 +154,7 @@ impl Shard {
     }
 
     fn has_worked_since_failure(&self, held: &Held) -> bool {
-        let both = self.flow.as_ref().zip(held.tag.failure_record().last_failure);
+        let both = self.flow.as_ref().zip(held.tag.failure().suspicion().last_failure);
         both.is_some_and(|(flow, failure)| flow.shared.has_worked_since(failure))
     }
 }

@@ -15,10 +15,10 @@ use super::{Call, Shard, Verdict, Verdicts};
 use crate::outcome::TicketId;
 use crate::pipeline::flow::KeyHash;
 use crate::pipeline::flow::admission::Flow;
-use crate::pipeline::flow::breaker::Exhaustion;
-use crate::pipeline::flow::report::CallReport;
+use crate::pipeline::flow::report::{CallReport, FailedMessage};
 use crate::pipeline::shared::chunk::{Route, Tag};
 use crate::pipeline::shared::epoch::Epoch;
+use crate::pipeline::shared::failure::{Exhaustion, Input, Observation, Reported};
 use crate::pipeline::shared::readable::Stamp;
 
 /// When a call started and ended, how long each message took, and whether it has timed out.
@@ -118,28 +118,27 @@ impl Shard {
             return flow.shared.keys.record_successes([key].into_iter());
         }
         let mut report = CallReport::new(started, took, is_late, &mut flow.latency);
-        add(&flow.shared, &mut report, key, &mut held.tag, verdict);
-        if flow.shared.record(report, now) {
+        add(&flow.shared, &mut report, (0, key), &held.tag, verdict);
+        let is_excused = flow.shared.record(&mut report, now);
+        observe(report, std::slice::from_mut(&mut held.tag));
+        if is_excused {
             excuse(verdict, &mut held.tag);
         }
     }
 
     /// Decides whether the failure policy applies to a message that has exhausted its retries.
-    pub(super) fn review_exhausted(&mut self, held: &mut Held, now: Instant) -> Exhaustion {
+    pub(super) fn review_exhausted(
+        &mut self,
+        held: &mut Held,
+        error: &Arc<str>,
+        now: Instant,
+    ) -> Exhaustion {
         let flow = self.flow.as_ref().filter(|_| held.tag.route() != Route::Unroutable);
         let Some(flow) = flow else { return Exhaustion::Confirmed };
         let key = flow.key(&held.message, &held.tag, &held.epoch);
         let is_lifted = held.epoch.is_budget_lifted(held.message.offset());
         let exhaustion = flow.shared.judge(key, &held.tag, &flow.view, is_lifted, now);
-        let blame = held.tag.failure_record_mut();
-        let is_retried = matches!(exhaustion, Exhaustion::Excused | Exhaustion::OverBudget);
-        (blame.is_exhausted, blame.keeps_delay) = (!is_retried, false);
-        if is_retried {
-            held.tag.uncount_attempt();
-        }
-        if exhaustion == Exhaustion::Excused {
-            held.tag.refund();
-        }
+        held.tag.apply(Input::Judged(exhaustion, error));
         exhaustion
     }
 }
@@ -253,15 +252,15 @@ impl ShardFlow {
             Part::Other => report.is_part = true,
         }
         report.error = verdicts.whole.as_ref().map(|(error, _)| Arc::clone(error));
-        let tags = &mut call.tags[messages.clone()];
-        for ((index, key), tag) in messages.clone().zip(keys).zip(tags) {
+        for (index, key) in messages.clone().zip(keys) {
             let verdict = verdicts.all.get(index).unwrap_or(&Verdict::Done);
-            add(&self.shared, &mut report, key, tag, verdict);
+            add(&self.shared, &mut report, (index, key), &call.tags[index], verdict);
         }
         if call.billing.is_mixed() && verdicts.whole.is_some() {
             report.tenant = None; // The retries will show which tenant caused the failure.
         }
-        let is_excused = self.shared.record(report, now);
+        let is_excused = self.shared.record(&mut report, now);
+        observe(report, &mut call.tags);
         if is_excused {
             let all = verdicts.all.iter_mut().zip(&mut call.tags).skip(messages.start);
             all.take(messages.len()).for_each(|(verdict, tag)| excuse(verdict, tag));
@@ -283,45 +282,36 @@ fn record_readable(call: &Call, verdicts: &Verdicts, started: Option<Stamp>) {
     }
 }
 
-fn add<'a>(
+/// Adds a message's verdict to the report of its call.
+fn add(
     flow: &Flow,
-    report: &mut CallReport<'a>,
-    key: KeyHash,
-    tag: &'a mut Tag,
+    report: &mut CallReport,
+    (index, key): (usize, KeyHash),
+    tag: &Tag,
     verdict: &Verdict,
 ) {
     report.tenant = report.tenant.take().or_else(|| tag.tenant().cloned());
     let is_untried = tag.last_error().is_none() && tag.postponed_at().is_none();
     report.has_untried |= is_untried;
-    report.was_suspect |= tag.failure_record().is_suspect;
+    report.was_suspect |= tag.failure().suspicion().is_suspect;
+    let failed = |reported, is_refund_due| {
+        let observation = Observation::new(reported, tag.failure().suspicion(), is_refund_due);
+        FailedMessage { index, key, observation }
+    };
     match verdict {
         Verdict::Done | Verdict::Keep | Verdict::Commit => {
             report.succeeded.push(key);
             report.is_retry |= tag.last_error().is_some();
         }
         Verdict::Failed { error, requested_delay, .. } => {
-            if flow.is_refund_due(tag) {
-                tag.refund();
-            }
-            end_malformed_wait(tag);
-            let blame = tag.failure_record_mut();
-            blame.keeps_delay = requested_delay.is_some();
-            report.failed.push((key, blame));
+            let reported = requested_delay.map_or(Reported::Failed, |_| Reported::FailedWithDelay);
+            report.failed.push(failed(reported, flow.is_refund_due(tag)));
             report.error = Some(Arc::clone(error));
         }
-        Verdict::Suspended { .. } => {
-            let blame = tag.failure_record_mut();
-            // Any message of the batch may have caused the failure, so do not blame the first.
-            blame.first_failure = None;
-            blame.keeps_delay = true;
-            report.failed.push((key, blame));
-        }
+        Verdict::Suspended { .. } => report.failed.push(failed(Reported::Suspended, false)),
         Verdict::Refused(refusal) => {
             report.is_unavailable |= matches!(refusal.cause, Cause::Unavailable { .. });
-            end_malformed_wait(tag);
-            let blame = tag.failure_record_mut();
-            blame.keeps_delay = false;
-            report.failed.push((key, blame));
+            report.failed.push(failed(Reported::Failed, false));
             report.error = Some(Arc::clone(&refusal.error));
         }
         // A malformed message is counted later, once the dead-letter budget has admitted it.
@@ -331,7 +321,7 @@ fn add<'a>(
             report.is_throttled = true;
             // Only a message's first throttling suggests that other keys are throttled too. Ignore
             // a message that has failed or been throttled before.
-            let is_first = tag.last_error().is_none() && !tag.failure_record().is_throttled;
+            let is_first = tag.last_error().is_none() && !tag.failure().is_throttled();
             report.throttled_for = report.throttled_for.max(is_first.then_some(*delay));
         }
         Verdict::Postponed(_) | Verdict::Held(..) => report.is_postponed = true,
@@ -343,14 +333,14 @@ fn add<'a>(
     }
 }
 
-/// Restarts `give_up_after` for a message that was waiting because it was malformed, and now fails
-/// for another reason.
-fn end_malformed_wait(tag: &mut Tag) {
-    if tag.failure_record_mut().malformed_since.take().is_some() {
-        tag.refund();
+/// Applies what flow control has found out about a call's failed messages.
+fn observe(report: CallReport, tags: &mut [Tag]) {
+    for FailedMessage { index, observation, .. } in report.failed {
+        tags[index].apply(Input::Observed(observation));
     }
 }
 
+/// Attributes a message's failure to an outage.
 fn excuse(verdict: &mut Verdict, tag: &mut Tag) {
     match verdict {
         Verdict::Failed { error, requested_delay, panicked } => {
@@ -366,5 +356,5 @@ fn excuse(verdict: &mut Verdict, tag: &mut Tag) {
         Verdict::Split | Verdict::Returned => *verdict = Verdict::Returned,
         _ => return,
     }
-    tag.refund();
+    tag.apply(Input::Outage);
 }

@@ -18,9 +18,10 @@ use super::{Shard, history};
 use crate::observer::Event;
 use crate::outcome::TicketId;
 use crate::pipeline::flow::tenants::Ended;
-use crate::pipeline::shared::chunk::{LastResult, Tag};
+use crate::pipeline::shared::chunk::Tag;
 use crate::pipeline::shared::effects::{Effects, LetterId};
 use crate::pipeline::shared::epoch::{Epoch, Phase};
+use crate::pipeline::shared::failure::Input;
 use crate::pipeline::shared::page::{Finished, Page};
 
 /// Collects newly finished messages whose completion bits are in one page, to publish them
@@ -205,7 +206,7 @@ impl Shard {
                     Verdict::Done => self.stats.succeeded += 1,
                     Verdict::Skip(reason) => {
                         let mut held = Held::peek(message, tag, &run);
-                        held.tag.count_attempt();
+                        held.tag.apply(Input::Dismissed);
                         self.report_skipped(&held, reason, out);
                     }
                     unfinished => {
@@ -269,13 +270,7 @@ impl Shard {
             _ if phase != Phase::Open => {}
             Verdict::Suspended { error, delay } => {
                 self.stats.failed += call.len() as u64;
-                // The breaker has counted a failure of this key, but do not attribute the failure
-                // to the first message: any message of the batch may have caused it.
-                if self.flow.is_some() {
-                    held.tag.failure_record_mut().first_failure = None;
-                }
-                held.tag.note_error(error);
-                held.tag.failure_record_mut().last_result = LastResult::Suspended;
+                held.tag.apply(Input::Suspended(error));
                 held.batching = call.batching;
                 // If a rebalance has interrupted this wait before, the next one may do so too.
                 let was_split = held.epoch.history.was_split(&call.messages);
@@ -284,7 +279,7 @@ impl Shard {
             }
             Verdict::Rollback(delay) => {
                 let mut first = self.lanes.roll_back(held);
-                first.tag.note_postponement(now);
+                first.tag.apply(Input::RolledBack(now));
                 self.retry(first, Some(Reason::Backoff.until(now + delay)), now, out);
             }
             verdict => {
@@ -392,7 +387,7 @@ impl Shard {
         if error.is_fatal() {
             let reason = format!("the dead-letter sink refused it: {error}");
             out.events.push(Event::DeadLetterFailed { queue, offset, key, error, again_in: None });
-            held.tag.note_error(reason.as_str().into());
+            held.tag.apply(Input::LetterRefused(reason.as_str().into()));
             return self.dispose(held, Fate::LetterRefused(reason), now, out);
         }
         letter.failures = letter.failures.saturating_add(1);

@@ -189,10 +189,8 @@ impl Verdict {
     }
 
     /// Turns the failure of a cancelled call into a redelivery that does not count as an attempt.
-    /// The verdict becomes `Cancelled`, or `Returned` for a failed batch. Despite its name, this
-    /// never yields [`Excused`](Self::Excused), which `review.rs` sets for failures during an
-    /// outage.
-    pub(crate) fn excuse(&mut self) {
+    /// The verdict becomes `Cancelled`, or `Returned` for a failed batch.
+    pub(crate) fn cancel(&mut self) {
         match self {
             Self::Failed { error, panicked, .. } => {
                 *self = Self::Cancelled { error: Arc::clone(error), panicked: *panicked };
@@ -352,7 +350,7 @@ impl Verdicts {
         self.all[index] = verdict;
     }
 
-    /// [Turns](Verdict::excuse) the failures of cancelled messages into redeliveries that do not
+    /// [Turns](Verdict::cancel) the failures of cancelled messages into redeliveries that do not
     /// count as attempts. A batch is cancelled as a whole.
     pub(crate) fn excuse_cancelled(&mut self, call: &Call, gate: &Gate, per_message: bool) {
         if self.all_done() || call.cancel_reason(gate).is_none() {
@@ -361,7 +359,7 @@ impl Verdicts {
         self.whole.take_if(|(_, panicked)| !*panicked);
         for (index, verdict) in self.all.iter_mut().enumerate() {
             if !per_message || CancelReason::of(gate, &call.run(index).epoch).is_some() {
-                verdict.excuse();
+                verdict.cancel();
             }
         }
     }

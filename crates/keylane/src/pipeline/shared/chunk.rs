@@ -12,9 +12,7 @@ use super::page::Page;
 
 mod tag;
 
-pub(crate) use tag::{
-    Extra, FailureRecord, LaneId, LaneName, LastResult, NO_KEY, Route, Tag, Target,
-};
+pub(crate) use tag::{Extra, LaneId, LaneName, NO_KEY, Route, Tag, Target};
 
 /// A batch of messages for one shard, from one or more queues. Each queue's order is preserved.
 #[derive(Debug)]

@@ -34,23 +34,22 @@ const TENANT_PROBE_INTERVAL: Duration = Duration::from_millis(10);
 pub(crate) const RETRY_AFTER_MAX: Duration = Duration::from_secs(30);
 
 impl Flow {
-    /// Records a call's result, and updates the failure history of its failed messages. Returns
+    /// Records a call's result, and completes the observations of its failed messages. Returns
     /// whether the failures are *excused*: attributed to an outage, so that they do not count as
     /// attempts.
-    pub(crate) fn record(&self, mut report: CallReport<'_>, now: Instant) -> bool {
-        self.record_keys(&mut report);
+    pub(crate) fn record(&self, report: &mut CallReport, now: Instant) -> bool {
+        self.record_keys(report);
         self.update(now, |state| {
             state.metrics.timed_out += u64::from(report.has_timed_out);
             state.latency.merge(report.unreported);
             report.success_wait = state.latency.of_healthy_call().saturating_sub(report.took);
-            self.infer_hold(state, &report);
+            self.infer_hold(state, report);
             let is_outage = state.limiter.breaker().is_some_and(|it| it.excuses(report.started));
             if let Some(breaker) = state.limiter.breaker() {
                 report.outage_time = breaker.open_time(state.now);
             }
-            let tenant =
-                self.tenants.as_ref().and_then(|it| it.record(&mut report, is_outage, now));
-            let is_excused = self.record_for_consumer(state, &mut report, tenant)
+            let tenant = self.tenants.as_ref().and_then(|it| it.record(report, is_outage, now));
+            let is_excused = self.record_for_consumer(state, report, tenant)
                 || tenant == Some(Standing::Excused);
             let awaits_evidence =
                 report.is_unavailable || (is_excused && !report.failed.is_empty());
@@ -66,7 +65,7 @@ impl Flow {
     fn record_for_consumer(
         &self,
         state: &mut State,
-        report: &mut CallReport<'_>,
+        report: &mut CallReport,
         tenant: Option<Standing>,
     ) -> bool {
         let Some(breaker) = state.limiter.breaker_mut() else { return false };
@@ -103,7 +102,7 @@ impl Flow {
     fn record_in_limits(
         &self,
         state: &mut State,
-        report: &CallReport<'_>,
+        report: &CallReport,
         running: usize,
         was_open: bool,
     ) {
@@ -165,11 +164,12 @@ impl Flow {
         }
     }
 
-    fn record_keys(&self, report: &mut CallReport<'_>) {
+    fn record_keys(&self, report: &mut CallReport) {
         self.keys.record_successes(report.succeeded.iter().copied());
         report.dead_letters.iter().for_each(|key| self.keys.record_dead_letter(*key));
-        for (_, blame) in report.failed.iter_mut().filter(|(key, _)| self.keys.is_dead(*key)) {
-            (blame.is_suspect, blame.is_exhausted) = (true, true);
+        for failed in report.failed.iter_mut().filter(|failed| self.keys.is_dead(failed.key)) {
+            failed.observation.suspicion.is_suspect = true;
+            failed.observation.is_last_attempt = true;
         }
     }
 

@@ -6,10 +6,10 @@ use keylane_source::Message;
 
 use super::{Flow, State, View};
 use crate::pipeline::flow::KeyHash;
-use crate::pipeline::flow::breaker::Exhaustion;
 use crate::pipeline::flow::letter_budget::LetterBudget;
 use crate::pipeline::shared::chunk::Tag;
 use crate::pipeline::shared::epoch::Epoch;
+use crate::pipeline::shared::failure::Exhaustion;
 use crate::pipeline::shared::readable::{Stamp, can_decode};
 
 impl Flow {
@@ -55,7 +55,7 @@ impl Flow {
             if exhaustion != Exhaustion::Confirmed {
                 return exhaustion;
             }
-            let is_abandoned = tag.failure_record().is_abandoned;
+            let is_abandoned = tag.failure().suspicion().is_abandoned;
             let admit = |budget: &mut LetterBudget, now| {
                 budget.admit_exhausted(is_abandoned, self.keys.successes(), now)
             };
@@ -74,7 +74,7 @@ impl Flow {
     }
 
     fn check_breakers(&self, state: &mut State, tag: &Tag, seen: &View) -> Exhaustion {
-        let blame = tag.failure_record();
+        let blame = tag.failure().suspicion();
         let first_failure = blame.first_failure.filter(|_| !blame.is_suspect);
         let exhaustion = match state.limiter.breaker_mut() {
             Some(breaker) if breaker.openings != seen.openings => Exhaustion::Excused,

@@ -26,7 +26,7 @@ impl Flow {
     /// Starts a hold (a pause of all calls) for the call's tenant or for the consumer, once enough
     /// keys have been throttled. A successful call can end a consumer-wide hold that was started in
     /// this way.
-    pub(super) fn infer_hold(&self, state: &mut State, report: &CallReport<'_>) {
+    pub(super) fn infer_hold(&self, state: &mut State, report: &CallReport) {
         if !report.succeeded.is_empty() {
             let is_refuted = state.limiter.refute_hold(report.started, state.now);
             if is_refuted && state.limiter.held_until(state.now).is_none() {

@@ -13,10 +13,11 @@ use super::workers::{UsageSnapshot, Workers};
 use crate::config::{Limits, Rate};
 use crate::control::{TenantState, TenantStatus, TenantUsage};
 use crate::observer::Event;
-use crate::pipeline::flow::breaker::{Breaker, Exhaustion};
+use crate::pipeline::flow::breaker::Breaker;
 use crate::pipeline::flow::limiter::{Limiter, Taken};
 use crate::pipeline::flow::report::{Attribution, CallReport};
 use crate::pipeline::flow::rules::Rules;
+use crate::pipeline::shared::failure::Exhaustion;
 use crate::pipeline::shared::tenant::Tenant;
 use crate::report::ShownKey;
 
@@ -449,7 +450,7 @@ impl Account {
     /// Records a call's result, and classifies it. Returns `None` if the tenant has no breaker.
     pub(super) fn record(
         &mut self,
-        report: &mut CallReport<'_>,
+        report: &mut CallReport,
         surroundings: ConsumerContext<'_>,
         now: Instant,
     ) -> Option<Standing> {
@@ -486,7 +487,7 @@ impl Account {
     /// open the tenant's breaker.
     fn record_in_breaker(
         &mut self,
-        report: &mut CallReport<'_>,
+        report: &mut CallReport,
         is_outage: bool,
         now: Instant,
     ) -> Option<bool> {
@@ -507,20 +508,19 @@ impl Account {
     /// `limit` duration while the tenant was down. Returns whether the messages were marked.
     fn abandon(
         &self,
-        report: &mut CallReport<'_>,
+        report: &mut CallReport,
         limit: Option<Duration>,
         peers: &Peers<'_>,
         now: Instant,
     ) -> bool {
         let is_due = self.outage.as_ref().zip(limit).is_some_and(|(outage, limit)| {
-            let mut failed = report.failed.iter();
-            failed.len() > 0
-                && failed.all(|(_, blame)| outage.has_outlasted(blame, limit, peers, now))
+            let mut failed = report.failed.iter().map(|failed| &failed.observation.suspicion);
+            failed.len() > 0 && failed.all(|blame| outage.has_outlasted(blame, limit, peers, now))
         });
-        for (_, blame) in &mut report.failed {
-            blame.is_abandoned = is_due;
-            blame.is_suspect |= is_due;
-            blame.is_exhausted |= is_due;
+        for observation in report.failed.iter_mut().map(|failed| &mut failed.observation) {
+            observation.suspicion.is_abandoned = is_due;
+            observation.suspicion.is_suspect |= is_due;
+            observation.is_last_attempt |= is_due;
         }
         is_due
     }

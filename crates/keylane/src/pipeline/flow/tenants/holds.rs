@@ -17,7 +17,7 @@ impl TenantTable {
     }
 
     /// Starts a hold of the call's tenant once enough of its keys have been throttled.
-    pub(in crate::pipeline::flow) fn infer_hold(&self, report: &CallReport<'_>, now: Instant) {
+    pub(in crate::pipeline::flow) fn infer_hold(&self, report: &CallReport, now: Instant) {
         let Some(tenant) = &report.tenant else { return };
         self.change(now, |state| {
             if let Some(delay) =

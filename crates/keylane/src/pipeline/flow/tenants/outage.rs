@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::pipeline::flow::evidence::Evidence;
-use crate::pipeline::shared::chunk::FailureRecord;
+use crate::pipeline::shared::failure::Suspicion;
 
 /// Evidence from the calls of all tenants on whether the service works.
 #[derive(Debug)]
@@ -85,7 +85,7 @@ impl Outage {
     /// that out, another tenant must also have had a success after the first half of the wait.
     pub(super) fn has_outlasted(
         &self,
-        blame: &FailureRecord,
+        blame: &Suspicion,
         limit: Duration,
         peers: &Peers<'_>,
         now: Instant,
@@ -114,7 +114,7 @@ mod tests {
         let mut peers =
             Peers { evidence: &evidence, are_working: &mut true, outage_time: Duration::ZERO };
         outage.record_failure(&Arc::from("refused"), false, &mut peers, at(2));
-        let blame = FailureRecord { first_failure: Some(start), ..FailureRecord::default() };
+        let blame = Suspicion { first_failure: Some(start), ..Suspicion::NONE };
         assert!(outage.is_down() && !outage.has_outlasted(&blame, limit, &peers, at(4_000)));
         evidence.record_success(at(3_000), Duration::ZERO);
         let peers =

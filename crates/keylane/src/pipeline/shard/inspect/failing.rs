@@ -16,7 +16,7 @@ impl Shard {
         letter_after: Duration,
     ) -> Option<(Option<Duration>, Retries)> {
         let age = |tag: &Tag| {
-            let since = tag.failed_at().or(tag.failure_record().first_failure)?;
+            let since = tag.failed_at().or(tag.failure().suspicion().first_failure)?;
             Some(now.saturating_duration_since(since))
         };
         let has_lasted = |tag: &Tag| age(tag).is_some_and(|age| age >= after);

@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use super::{Lane, LaneState, Lanes, Reason, Wait, Watch};
 use crate::pipeline::shard::held::Held;
 use crate::pipeline::shard::retry::Random;
-use crate::pipeline::shared::chunk::{LastResult, Tag};
+use crate::pipeline::shared::chunk::Tag;
+use crate::pipeline::shared::failure::LastResult;
 use crate::pipeline::shared::tenant::{Tenant, TenantId};
 
 /// After the rate limit per key has changed, throttled lanes try again within this many
@@ -44,8 +45,7 @@ impl Lane {
                 matches!(reason, Reason::OverBudget | Reason::Watching(Watch::Malformed { .. }))
             }
             None => {
-                let last_result =
-                    self.head.as_ref().map(|head| head.tag.failure_record().last_result);
+                let last_result = self.head.as_ref().map(|head| head.tag.failure().last_result());
                 matches!(self.state, LaneState::Ready) && last_result == Some(LastResult::Rejected)
             }
         }
@@ -90,18 +90,15 @@ impl Lanes {
             failed.for_each(Held::refund);
         }
         self.wake_early(|lane| {
-            let blame = lane.head.as_ref().map(|head| head.tag.failure_record());
             matches!(lane.reason(), Some(Reason::Backoff))
-                && blame.is_some_and(|it| {
-                    it.first_failure.is_some() && !it.is_suspect && !it.keeps_delay
-                })
+                && lane.head.as_ref().is_some_and(|head| head.tag.failure().resumes_with_breaker())
         });
     }
 
     /// Ends the delays that the service has asked for, of one tenant or of all.
     pub(in crate::pipeline::shard) fn release_throttled(&mut self, tenant: Option<TenantId>) {
         let is_released = |tag: &Tag| {
-            tag.failure_record().is_throttled
+            tag.failure().is_throttled()
                 && (tenant.is_none() || tag.tenant().map(Tenant::id) == tenant)
         };
         self.wake_early(|lane| {

@@ -1,13 +1,15 @@
 //! The engine's metadata for one message: its route, its lane, its attempts and its failures.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use bytes::Bytes;
 use keylane_source::{Message, Offset, QueueId};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::pipeline::shared::epoch::Epoch;
+use crate::pipeline::shared::failure::retry::Retry;
+use crate::pipeline::shared::failure::{FailureState, Input};
 use crate::pipeline::shared::key_span::KeySpan;
 use crate::pipeline::shared::page::PAGE_MESSAGES;
 use crate::pipeline::shared::tenant::Tenant;
@@ -95,57 +97,10 @@ pub(crate) struct Extra {
     /// The lane name that the user's `order_by` function returned.
     pub(crate) lane: Option<Box<[u8]>>,
     pub(crate) tenant: Option<Tenant>,
-    /// The error of the message's last failed attempt.
+    /// The error of the user's routing function.
     pub(crate) error: Option<Arc<str>>,
-    /// When the message's first counted attempt failed.
-    pub(crate) failed_at: Option<Instant>,
-    /// When the listener first postponed or rolled back the message since its last failure.
-    pub(crate) postponed_at: Option<Instant>,
-    pub(crate) failure_record: Option<Box<FailureRecord>>,
-}
-
-/// A message's failure history, which flow control uses to tell a poison message from an outage.
-#[derive(Debug, Default, Clone, Copy)]
-pub(crate) struct FailureRecord {
-    /// When the message first failed. Unlike [`Extra::failed_at`], this survives [`Tag::refund`].
-    pub(crate) first_failure: Option<Instant>,
-    /// Whether the message is a suspected poison message: it has failed while the downstream
-    /// service was working.
-    pub(crate) is_suspect: bool,
-    /// Whether the message gets no further attempt, unless an outage explains its failures.
-    pub(crate) is_exhausted: bool,
-    /// Whether the listener chose the retry delay. If so, the end of an outage must not shorten the
-    /// delay.
-    pub(crate) keeps_delay: bool,
-    pub(crate) last_failure: Option<Instant>,
-    /// Whether another call started and succeeded between the message's last two failures.
-    pub(crate) is_witnessed: bool,
-    /// When the message was fetched. Only set if the message's first call was a probe of its
-    /// tenant's open breaker.
-    pub(crate) fetched_at: Option<Instant>,
-    /// Whether `give_up_after` has passed while the message's tenant was down and other tenants'
-    /// calls succeeded.
-    pub(crate) is_abandoned: bool,
-    /// Whether the message was last postponed by throttling. If so, an operator who releases holds
-    /// also ends its delay.
-    pub(crate) is_throttled: bool,
-    /// Since when the message has been malformed while the dead-letter budget was used up.
-    pub(crate) malformed_since: Option<Instant>,
-    pub(crate) last_result: LastResult,
-    /// How long the consumer's breaker had been open in total when [`Extra::failed_at`] was last
-    /// set.
-    pub(crate) outage_time: Duration,
-}
-
-/// The kinds of failure that health reports describe specially.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LastResult {
-    #[default]
-    Other,
-    /// The message was rejected while the dead-letter budget was used up.
-    Rejected,
-    /// An orderly listener has suspended the batch that began with the message.
-    Suspended,
+    /// Only [`Tag::apply`] changes this.
+    pub(crate) failure: Option<Box<FailureState>>,
 }
 
 /// Identifies a lane within its epoch. A *lane* is a sequence of messages that must run in order.
@@ -231,98 +186,44 @@ impl Tag {
         (self.packed / ATTEMPT) as u32
     }
 
-    /// Counts a failed attempt. The counter saturates.
-    pub(crate) fn count_attempt(&mut self) {
-        self.packed = self.packed.checked_add(ATTEMPT).unwrap_or(self.packed);
-    }
-
-    pub(crate) fn failure_record(&self) -> FailureRecord {
+    pub(crate) fn failure(&self) -> &FailureState {
         self.extra
             .as_ref()
-            .and_then(|extra| extra.failure_record.as_deref())
-            .copied()
-            .unwrap_or_default()
+            .and_then(|extra| extra.failure.as_deref())
+            .unwrap_or(&FailureState::NONE)
     }
 
-    pub(crate) fn failure_record_mut(&mut self) -> &mut FailureRecord {
-        self.extra_mut().failure_record.get_or_insert_default()
-    }
-
-    /// Resets the attempt count and retry time after an outage, unless the message has also failed
-    /// while the service was working.
-    pub(crate) fn refund(&mut self) {
-        if self.failure_record().is_suspect {
-            return;
-        }
-        self.packed %= ATTEMPT;
-        let has_failed =
-            |extra: &&mut Arc<Extra>| extra.failed_at.is_some() || extra.failure_record.is_some();
-        if let Some(extra) = self.extra.as_mut().filter(has_failed).map(Arc::make_mut) {
-            extra.failed_at = None;
-            if let Some(blame) = &mut extra.failure_record {
-                blame.is_exhausted = false;
+    /// Applies an input to the message's [failure state](FailureState::next). It allocates only
+    /// once there is something to store besides the count of attempts, which saturates.
+    pub(crate) fn apply(&mut self, input: Input<'_>) -> Option<Retry> {
+        let mut attempts = self.failed_attempts();
+        let retry = if self.extra.as_ref().is_some_and(|extra| extra.failure.is_some()) {
+            self.extra_mut().failure.as_mut()?.next(&mut attempts, input)
+        } else {
+            let mut state = FailureState::NONE;
+            let retry = state.next(&mut attempts, input);
+            if state != FailureState::NONE {
+                self.extra_mut().failure = Some(Box::new(state));
             }
-        }
-    }
-
-    pub(crate) fn uncount_attempt(&mut self) {
-        self.packed = self.packed.checked_sub(ATTEMPT).unwrap_or(self.packed);
-    }
-
-    pub(crate) fn note_error(&mut self, error: Arc<str>) {
-        let extra = self.extra_mut();
-        extra.error = Some(error);
-        if let Some(record) = &mut extra.failure_record {
-            record.last_result = LastResult::Other;
-        }
-        extra.postponed_at = None;
-    }
-
-    pub(crate) fn note_postponement(&mut self, now: Instant) {
-        self.extra_mut().postponed_at.get_or_insert(now);
+            retry
+        };
+        self.packed = self.packed % ATTEMPT + u64::from(attempts).min(u64::MAX / ATTEMPT) * ATTEMPT;
+        retry
     }
 
     pub(crate) fn postponed_at(&self) -> Option<Instant> {
-        self.extra.as_ref()?.postponed_at
+        self.failure().postponed_at()
     }
 
-    /// Returns when the message began to fail, moved forward so that the time for which it was
-    /// postponed, or the breaker was open, does not count. `outage_time` is how long the breaker has
-    /// been open in total. Call this before [`note_error`](Self::note_error), which ends a
-    /// postponement.
-    pub(crate) fn failing_since(&mut self, outage_time: Duration, now: Instant) -> Instant {
-        let since = now - self.failing_for(outage_time, now).unwrap_or_default();
-        self.extra_mut().failed_at = Some(since);
-        self.set_outage_time(outage_time);
-        since
-    }
-
-    /// Returns the time that counts towards `give_up_after`, or `None` if no failure counts.
-    pub(crate) fn failing_for(&self, outage_time: Duration, now: Instant) -> Option<Duration> {
-        let age = self.postponed_at().unwrap_or(now).saturating_duration_since(self.failed_at()?);
-        Some(age.saturating_sub(outage_time.saturating_sub(self.failure_record().outage_time)))
-    }
-
-    pub(crate) fn set_failed_at(&mut self, at: Instant, outage_time: Duration) {
-        let extra = self.extra_mut();
-        extra.failed_at = Some(at);
-        extra.postponed_at = None;
-        self.set_outage_time(outage_time);
-    }
-
-    fn set_outage_time(&mut self, outage_time: Duration) {
-        if !outage_time.is_zero() {
-            self.failure_record_mut().outage_time = outage_time;
-        }
-    }
-
+    /// Returns the error of the message's last failure, or else that of the routing function.
     pub(crate) fn last_error(&self) -> Option<&Arc<str>> {
-        self.extra.as_ref()?.error.as_ref()
+        let extra = self.extra.as_ref()?;
+        extra.failure.as_ref().and_then(|failure| failure.error()).or(extra.error.as_ref())
     }
 
     /// Returns when the message's first counted attempt failed.
     pub(crate) fn failed_at(&self) -> Option<Instant> {
-        self.extra.as_ref()?.failed_at
+        self.failure().failed_at()
     }
 
     /// Returns the message's tenant, or `None` without the option `tenants`.
@@ -435,16 +336,17 @@ mod tests {
     fn a_tag_keeps_its_parts_apart() {
         let mut tag = Tag::new(Route::Unroutable, 511, None);
         for _ in 0..3 {
-            tag.count_attempt();
+            tag.apply(Input::Dismissed);
         }
         assert_eq!((tag.failed_attempts(), tag.route(), tag.bit()), (3, Route::Unroutable, 511));
         tag.packed |= u64::from(u32::MAX) << 32;
-        tag.count_attempt();
+        tag.apply(Input::Dismissed);
         assert_eq!(
             (tag.failed_attempts(), tag.route(), tag.bit()),
             (u32::MAX / 2, Route::Unroutable, 511)
         );
-        tag.refund();
+        tag.apply(Input::Outage);
+        assert!(tag.extra.is_none(), "a count needs no allocation");
         assert_eq!((tag.failed_attempts(), tag.is_state()), (0, true));
         for (number, route) in (0..).zip(Route::ALL) {
             assert_eq!((route as u8, Tag::new(route, 0, None).route()), (number, route));

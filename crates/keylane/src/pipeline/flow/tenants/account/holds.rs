@@ -31,7 +31,7 @@ impl Account {
     /// throttled, starts a hold and returns its length.
     pub(in super::super) fn infer_hold(
         &mut self,
-        report: &CallReport<'_>,
+        report: &CallReport,
         now: Instant,
     ) -> Option<Duration> {
         let inferred = self.limiter.infer_hold(report.throttled_for, report.started, now)?;

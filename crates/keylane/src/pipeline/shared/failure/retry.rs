@@ -17,6 +17,22 @@ pub(crate) const INTERNAL_RETRY_POLICY: FailurePolicy = FailurePolicy {
     exhausted: Exhausted::Stop,
 };
 
+/// The bounds on the interval at which a malformed message checks whether the dead-letter budget
+/// has room. At the upper bound, a queue's waiting messages also take turns to call the listener.
+/// If they block every key, only a call can show that the cause is gone.
+const MALFORMED_CHECK_MIN: Duration = Duration::from_millis(20);
+pub(crate) const MALFORMED_CHECK_MAX: Duration = Duration::from_secs(10);
+
+/// Returns the time until a malformed message's next check. Within the bounds, it equals the time
+/// that the message has `waited`. At the upper bound it is random, so that a queue's turns go to
+/// different messages.
+pub(crate) fn malformed_delay(waited: Duration, random: &mut Random) -> Duration {
+    if waited < MALFORMED_CHECK_MAX {
+        return waited.max(MALFORMED_CHECK_MIN);
+    }
+    MALFORMED_CHECK_MAX.mul_f64(1.0 - random.fraction() / 2.0)
+}
+
 /// The decision after a failed attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Retry {
@@ -24,6 +40,13 @@ pub(crate) enum Retry {
     Again(Duration),
     /// The message has reached its limit of attempts or of time.
     Exhausted,
+}
+
+impl Retry {
+    pub(crate) fn delay(self) -> Option<Duration> {
+        let Self::Again(delay) = self else { return None };
+        Some(delay)
+    }
 }
 
 impl FailurePolicy {
@@ -77,7 +100,7 @@ impl Random {
 
     /// Returns a number in `0..end`, or 0 if `end` is 0.
     #[expect(clippy::cast_possible_truncation, reason = "it is below `end`")]
-    pub(super) fn below(&mut self, end: usize) -> usize {
+    pub(crate) fn below(&mut self, end: usize) -> usize {
         (self.fraction() * end as f64) as usize
     }
 
