@@ -51,7 +51,8 @@ impl Consumer {
     }
 
     /// Lifts the [dead-letter budget](crate::DeadLetterBudget) for the messages that this member's
-    /// queues contain now, fetched or not. Returns the number of keys that were waiting for it.
+    /// queues contain now, up to their last known ends. Returns the number of keys that were waiting
+    /// for it.
     ///
     /// Use it when invalid messages block their keys, and health reports
     /// [`DeadLetterBudget`](crate::ProblemKind::DeadLetterBudget). Each waiting message is called

@@ -17,12 +17,13 @@ impl Shard {
     /// Saves the failures of an epoch, before [`end_epoch`](Self::end_epoch) drops its messages.
     pub(crate) fn save_failures(&self, epoch: &Epoch, now: Instant) {
         let history = &epoch.history;
-        let firsts = self.lanes.iter().filter_map(|lane| lane.first());
-        for held in firsts.filter(|held| held.epoch.number == epoch.number) {
-            // The lane's last failed batch may be split already, so that only its poison is left.
-            if self.settings.one_lane && (held.batching.is_part() || held.tag.failed_at().is_some())
-            {
-                history.save_split(&held.message);
+        if self.settings.one_lane {
+            let firsts = self.lanes.iter().filter_map(|lane| lane.first());
+            for held in firsts.filter(|held| held.epoch.number == epoch.number) {
+                // The lane's last failed batch may be split already, so that only its poison is left.
+                if held.batching.is_part() || held.tag.failed_at().is_some() {
+                    history.save_split(&held.message);
+                }
             }
         }
         if self.settings.failure.give_up_after.is_none() {

@@ -278,7 +278,7 @@ impl Tag {
     }
 
     /// Returns the name of the message's lane, borrowed for a lookup.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn lane_name<'a>(
         &'a self,
         message: &'a Message,
