@@ -111,7 +111,7 @@ struct Inner {
     listen: Arc<dyn LinkListener>,
     /// The shared link to each address. `None` once the client is closed.
     links: Mutex<Option<HashMap<String, Slot<Link>>>>,
-    pool: Mutex<Pool<Link, (Request, Call)>>,
+    pool: Mutex<Pool<Link, exclusive::Waiting>>,
     /// At most one link to each address, for [`Connection::Bulk`].
     bulk: Mutex<Pool<Link, Infallible>>,
     /// The cached routes. This mutex is locked before `links`, `pool` and `bulk`.

@@ -264,7 +264,8 @@ impl Config {
         self
     }
 
-    /// How long a call other than a pull waits for its response, 50 ms to 60 s. Default 5 s.
+    /// How long a call waits for its response, 50 ms to 60 s. Default 5 s. A pull also waits while
+    /// its response is arriving, and an unlock for at least [`lock_lease`](Self::lock_lease).
     #[must_use]
     pub fn call_timeout(mut self, timeout: Duration) -> Self {
         self.call_timeout = timeout;

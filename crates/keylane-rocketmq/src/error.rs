@@ -28,6 +28,8 @@ pub struct Error {
 enum Kind {
     Configuration,
     Unreachable,
+    /// There was no connection, so the request was not sent.
+    Unsent,
     Timeout,
     Refused(i32),
     Denied(i32),
@@ -44,6 +46,10 @@ impl Error {
 
     pub(crate) fn unreachable(text: impl Into<Arc<str>>) -> Self {
         Self { text: text.into(), kind: Kind::Unreachable }
+    }
+
+    pub(crate) fn unsent(text: impl Into<Arc<str>>) -> Self {
+        Self { text: text.into(), kind: Kind::Unsent }
     }
 
     pub(crate) fn timeout(text: impl Into<Arc<str>>) -> Self {
@@ -87,7 +93,7 @@ impl Error {
 
     /// Returns whether the request got no response, although the server may have handled it.
     pub(crate) fn is_unanswered(&self) -> bool {
-        self.is_timeout() || self.is_unreachable()
+        matches!(self.kind, Kind::Timeout | Kind::Unreachable)
     }
 
     /// Returns whether a response or a message in it could not be decoded.
@@ -122,7 +128,7 @@ impl Error {
 
     /// Whether the server could not be reached, or closed the connection before responding.
     pub fn is_unreachable(&self) -> bool {
-        self.kind == Kind::Unreachable
+        matches!(self.kind, Kind::Unreachable | Kind::Unsent)
     }
 }
 

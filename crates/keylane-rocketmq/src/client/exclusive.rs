@@ -10,9 +10,19 @@ use super::{Client, NoopListener};
 use crate::Error;
 use crate::wire::request::Request;
 
+/// A request that waits for a connection.
+pub(super) struct Waiting {
+    request: Request,
+    call: Call,
+    /// Whether a new connection for it has failed before. One failure shows no limit, because a
+    /// load balancer may have chosen a server that is restarting.
+    was_refused: bool,
+}
+
 impl Client {
     pub(super) fn call_exclusively(&self, address: &str, request: Request, call: Call) {
-        self.0.pool.lock().push(address, (request, call), Instant::now());
+        let waiting = Waiting { request, call, was_refused: false };
+        self.0.pool.lock().push(address, waiting, Instant::now());
         self.send_waiting(address);
     }
 
@@ -22,10 +32,15 @@ impl Client {
             let open = || self.open_link(address, Arc::new(NoopListener));
             let Some(next) = self.0.pool.lock().pop(address, Instant::now(), open) else { return };
             match next {
-                ((request, call), Ok((link, reservation))) => {
-                    self.send_reserved(address, &link, reservation, request, call);
+                // This is no timeout, which would count as a failure of the broker.
+                (waiting, Ok(_)) if waiting.call.deadline <= Instant::now() => {
+                    let error = format!("{address} has no free connection; raise its limit");
+                    waiting.call.reply.complete(Err(Error::unsent(error)));
                 }
-                ((_, call), Err(error)) => call.reply.complete(Err(error)),
+                (waiting, Ok((link, reservation))) => {
+                    self.send_reserved(address, &link, reservation, waiting);
+                }
+                (waiting, Err(error)) => waiting.call.reply.complete(Err(error)),
             }
         }
     }
@@ -35,9 +50,9 @@ impl Client {
         address: &str,
         link: &Link,
         reservation: Reservation,
-        request: Request,
-        call: Call,
+        waiting: Waiting,
     ) {
+        let Waiting { request, call, was_refused } = waiting;
         // A new connection that fails while the shared one works was refused, not lost.
         let shared = if link.has_received() { None } else { self.shared_connection(address) };
         let retry = shared.map(|shared| (shared, request.clone(), call.repeater()));
@@ -54,16 +69,17 @@ impl Client {
                 drop(reservation);
                 let retry = retry.filter(|it| client.shared_connection(&address) == Some(it.0));
                 match (accepted, retry) {
-                    (Some(0), Some(_)) => reply.complete(Err(Error::unreachable(format!(
-                        "{address} refuses a second connection; raise its connection limit"
-                    )))),
+                    (Some(0), Some(_)) if was_refused => {
+                        reply.complete(Err(Error::unsent(format!(
+                            "{address} refuses a second connection; raise its connection limit"
+                        ))))
+                    }
                     (Some(accepted), Some((_, request, repeat))) => {
-                        client.limit_pool(&address, accepted);
-                        client.0.pool.lock().push(
-                            &address,
-                            (request, repeat(reply)),
-                            Instant::now(),
-                        );
+                        if was_refused {
+                            client.limit_pool(&address, accepted);
+                        }
+                        let waiting = Waiting { request, call: repeat(reply), was_refused: true };
+                        client.0.pool.lock().push(&address, waiting, Instant::now());
                     }
                     _ => reply.complete(answer),
                 }

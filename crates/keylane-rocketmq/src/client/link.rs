@@ -294,7 +294,7 @@ impl Writer {
 
     fn open(&mut self) -> Result<(), Error> {
         let Shared { address, connect_timeout, security, .. } = &*self.shared;
-        let failed = |error| Error::unreachable(format!("connect to {address}: {error}"));
+        let failed = |error| Error::unsent(format!("connect to {address}: {error}"));
         let stream = dial(address, *connect_timeout).map_err(failed)?;
         let stream = security.open(stream, address, *connect_timeout).map_err(failed)?;
         let input = stream.other_half();

@@ -153,7 +153,18 @@ impl Member {
     /// Puts the queue in line for its broker's budget, or sends a long poll.
     fn request_pull(&mut self, id: QueueId, now: Instant) {
         let Some(queue) = self.queues.get_mut(&id) else { return };
-        if queue.wants_backlog_pull(now) || queue.wants_window_pull(self.fetcher.limits, now) {
+        // On a fast link, heavy live traffic waits for the budget no more than long polls do. A
+        // proxy needs a connection per pull, which only the budget limits.
+        if queue.wants_backlog_pull(now)
+            && !queue.has_backlog()
+            && !self.fetcher.is_slow(id, now)
+            && self.group.master_of(id).is_some_and(|address| !self.group.is_proxy(address))
+            && let Some(plan) = queue.plan_pull(now)
+        {
+            self.fetcher.backlog_pulls += 1;
+            self.send_pull(id, plan, Some(Permit::FREE), now);
+        } else if queue.wants_backlog_pull(now) || queue.wants_window_pull(self.fetcher.limits, now)
+        {
             self.fetcher.budget(id).request(id, queue.line());
         } else if let Some(plan) = queue.plan_pull(now) {
             self.send_pull(id, plan, None, now);
@@ -173,7 +184,12 @@ impl Member {
             plan = queue.plan_pull(now);
         }
         let Some(plan) = plan else { return };
-        let permit = self.fetcher.budget(id).take(line, plan.window.map(|pull| pull.size.bytes));
+        let bytes = match plan.window {
+            Some(pull) => Some(pull.size.bytes),
+            None if queue.has_backlog() => None,
+            None => Some(plan.last_bytes),
+        };
+        let permit = self.fetcher.budget(id).take(line, bytes);
         self.fetcher.backlog_pulls += 1;
         self.send_pull(id, plan, Some(permit), now);
     }

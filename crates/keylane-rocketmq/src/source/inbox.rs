@@ -175,7 +175,10 @@ impl Incoming {
             | Self::SeekResolved { queue, answer: Err(error), .. } => Some((error, vec![*queue])),
             Self::Committed { commit, answer: Err(error) }
             | Self::ReadBack { commit, answer: Err(error) } => Some((error, vec![commit.queue])),
-            Self::Unlocked { queues, answer: Err(error) } => Some((error, queues.clone())),
+            // An unlock times out only after a whole lease, which is no news about its broker.
+            Self::Unlocked { queues, answer: Err(error) } if !error.is_timeout() => {
+                Some((error, queues.clone()))
+            }
             _ => None,
         }
     }

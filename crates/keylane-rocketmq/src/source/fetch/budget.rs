@@ -20,6 +20,8 @@ const SLOT_BYTES: usize = 64 * 1024;
 /// The slots of a pull whose response is large or of unknown size. They cover a broker's default
 /// limit of 256 KiB per response. This is also the smallest budget.
 const PULL_SLOTS_MAX: usize = 4;
+/// The size of a full response of a broker with default settings.
+pub(super) const RESPONSE_BYTES: usize = PULL_SLOTS_MAX * SLOT_BYTES;
 /// The budget until responses have adjusted it. It takes 1.4 s at 6 Mbit/s.
 const SLOTS_FIRST: usize = 16;
 /// The largest budget, which bounds the memory and the connections to a proxy.
@@ -61,6 +63,11 @@ pub(crate) enum Transfer {
     Failed,
     /// No request was sent.
     None,
+}
+
+impl Permit {
+    /// A permit without slots, whose pull shows only whether the link has become slow.
+    pub(super) const FREE: Self = Self { line: Line::Lagging, slots: 0, beside: 0, is_extra: true };
 }
 
 #[derive(Debug)]

@@ -17,8 +17,8 @@
 //! one message. Brokers ignore a request's byte limit.
 //!
 //! Without a proxy, all pipelined pulls share a second connection to the broker, so that commits,
-//! locks and live messages do not wait behind their responses. On a slow link, all pulls of
-//! backlogs do.
+//! locks and live messages do not wait behind their responses. So do the other
+//! pulls of backlogs, on a slow link or with large messages.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::Sender;
 use keylane_source::{EndOffset, Position, QueueId};
 
-use super::budget::{Permit, Transfer};
+use super::budget::{Permit, RESPONSE_BYTES, Transfer};
 use super::decode::{Decoder, Found, Gaps, Pulled, reset_to};
 use super::first_offsets::FirstOffsets;
 use super::reader::PullPlan;
@@ -79,6 +79,8 @@ impl Member {
             true => self.proxy_connection(queue, plan, &address),
             false if plan.window.is_some() => Connection::Bulk,
             false if is_slow && !finds_end => Connection::Bulk,
+            // If the link narrowed, several of these would outlast a lock's lease.
+            false if permit.is_some() && plan.last_bytes > 2 * RESPONSE_BYTES => Connection::Bulk,
             false => Connection::Shared,
         };
         let messages_max = match plan.window.and_then(|pull| pull.messages_max) {
@@ -119,7 +121,7 @@ impl Member {
         {
             let reply = exchange.reply(|this, frame| this.finish(this.read(&frame)));
             self.client.replay(&exchange.address, rest.clone(), reply);
-        } else if is_ordinary && decoder.has_sql && !plan.hold {
+        } else if is_ordinary && decoder.has_sql && plan.is_first {
             exchange.check_filter();
         } else if decoder.is_filtered() || plan.gaps != Gaps::Unconfirmed || self.mismatch.is_some()
         {

@@ -53,6 +53,8 @@ pub(crate) struct Reader {
     /// Whether the last response showed heavy traffic. The next one is then likely to be large too,
     /// so the queue is pulled like a backlog even at its end.
     is_heavy: bool,
+    /// The size of the last response with messages, or zero after a failure.
+    last_bytes: usize,
     retry: Backoff,
     check: Check,
 }
@@ -83,6 +85,8 @@ pub(crate) struct PullPlan {
     pub(crate) is_check: bool,
     /// Whether no pull of this reader has succeeded, so that the queue's end is unknown.
     pub(crate) is_first: bool,
+    /// The size of the queue's last response with messages, or zero after a failure.
+    pub(crate) last_bytes: usize,
     /// Whether the pull may return a backlog: the queue has unread messages or heavy traffic, or
     /// its end is unknown.
     pub(crate) may_return_backlog: bool,
@@ -110,6 +114,7 @@ impl Reader {
             pulling: false,
             is_first_pull: true,
             is_heavy: false,
+            last_bytes: 0,
             retry: Backoff::default(),
             check: Check::default(),
         }
@@ -173,6 +178,7 @@ impl Reader {
             generation,
             is_check: false,
             is_first: self.is_first_pull,
+            last_bytes: self.last_bytes,
             may_return_backlog,
             verifies_access,
             window: None,
@@ -188,6 +194,9 @@ impl Reader {
         self.pulling = false;
         if !matches!(answer, Ok(Pulled::Found(_))) {
             self.verified_at = None;
+        }
+        if answer.is_err() {
+            self.last_bytes = 0;
         }
         let was_rest = self.rest.take().is_some();
         if !was_rest && answer.is_ok() {
@@ -241,6 +250,7 @@ impl Reader {
             generation,
             is_check: false,
             is_first: false,
+            last_bytes: self.last_bytes,
             may_return_backlog: true,
             verifies_access,
             window: Some(pull),
@@ -338,6 +348,7 @@ impl Reader {
             generation,
             is_check: true,
             is_first: false,
+            last_bytes: self.last_bytes,
             may_return_backlog: false,
             verifies_access: false,
             window: None,
@@ -415,6 +426,7 @@ impl Reader {
         self.gaps = found.gaps;
         self.rest = found.rest;
         self.is_heavy = found.is_heavy;
+        self.last_bytes = found.response_bytes;
         if self.waiting.is_empty() {
             self.waiting = found.messages.into();
         } else {

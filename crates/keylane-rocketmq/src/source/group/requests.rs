@@ -65,7 +65,7 @@ impl Member {
     pub(crate) fn master_of(&self, queue: QueueId) -> Result<String, Error> {
         self.group.master_of(queue).map(str::to_owned).ok_or_else(|| {
             let broker = queue.broker().unwrap_or_default();
-            Error::unreachable(format!("broker {broker:?} has no master at present"))
+            Error::unsent(format!("broker {broker:?} has no master at present"))
         })
     }
 

@@ -255,7 +255,7 @@ impl Member {
             }
         }
         if !masterless.is_empty() {
-            let answer = Err(Error::unreachable("their broker has no master at present"));
+            let answer = Err(Error::unsent("their broker has no master at present"));
             let _ = self.outbox.send(Incoming::Unlocked { queues: masterless, answer });
         }
         // An unlock that is served late would free this member's next lock on the queue. The queue
@@ -280,7 +280,8 @@ impl Member {
     ) {
         if let Err(error) = answer {
             // A hung broker serves the unlock when it resumes, even from a closed connection.
-            if error.is_unreachable()
+            if error.is_unanswered()
+                && !error.is_timeout()
                 && let Ok(address) = self.master_of(queues[0])
             {
                 self.group.suspect_lock_loss(&address, &error, now);

@@ -127,11 +127,12 @@ impl Acknowledged {
             // A failed commit may have stored an offset in between. A reset to one changes nothing,
             // because the messages up to the new commit are finished.
             Some(found) if last < Some(found) && found < wanted => Found::Expected,
-            // The offset is from one of this member's failed commits. It may be as high as
-            // `wanted + 1`: the handover can first commit a watermark exactly, and later commit the
-            // same watermark minus one.
-            Some(found) if found.get() <= wanted.get() + 1 && is_own(found) => Found::Forgotten,
-            Some(found) if found > wanted || !doubted => Found::Moved(found),
+            // The offset is from one of this member's failed commits.
+            Some(found) if is_own(found) => Found::Forgotten,
+            // A broker forgets only backwards. That can still be above a commit after a seek.
+            Some(found) if !doubted || (found > wanted && Some(found) > last) => {
+                Found::Moved(found)
+            }
             // The broker has no offset, or an older one after a possible restart.
             _ => Found::Forgotten,
         }
@@ -206,6 +207,16 @@ mod tests {
         acknowledged.mark_unconfirmed();
         assert_eq!(compare(&acknowledged, 2), Found::Forgotten);
         assert_eq!(compare(&acknowledged, 20), Found::Moved(at(20)));
+    }
+
+    #[test]
+    fn an_older_offset_of_a_new_master_does_not_undo_a_rewind() {
+        let mut acknowledged = Acknowledged::default();
+        acknowledged.stored(&commit(110));
+        acknowledged.mark_unconfirmed();
+        let compare = |found| acknowledged.compare(&commit(90), Some(at(found)), Instant::now());
+        assert_eq!(compare(100), Found::Forgotten);
+        assert_eq!(compare(120), Found::Moved(at(120)));
     }
 
     #[test]

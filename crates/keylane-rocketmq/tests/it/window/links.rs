@@ -107,6 +107,22 @@ fn heavy_live_traffic_is_pulled_within_the_budget() {
 }
 
 #[test]
+fn many_busy_queues_on_a_fast_link_do_not_wait_for_each_other() {
+    let cluster = backlog(Topology::Direct, 100, sized(0, 0));
+    let mut member = reading(config(&cluster).hold(Duration::from_secs(60)), &queues(100));
+    member.until_so("all wait", |_| (0..100).all(|index| cluster.holds_pull("a", index)));
+    // Ignore the pulls that follow each burst, and count them.
+    trap_pulls(&cluster, |pull| (pull["queueOffset"] == "2").then_some(What::Ignore));
+    cluster.state().seen.clear();
+    on_broker(&cluster, |broker| {
+        for log in broker.topics.get_mut("t").unwrap() {
+            log.messages.extend(sized(10_000, 2).map(Some));
+        }
+    });
+    member.until_so("each queue pulls again", |_| cluster.count("a", PULL) == 100);
+}
+
+#[test]
 fn pulls_share_the_connections_that_a_proxy_admits_and_leave_some() {
     let cluster = backlog(Topology::Proxied, 16, numbered(640));
     cluster.state().brokers.get_mut(PROXY).unwrap().connections_max = Some(8);
