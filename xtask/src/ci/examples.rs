@@ -7,8 +7,9 @@ use tempfile::TempDir;
 use xtask::brokers::{Broker, Place, Running};
 
 use super::built::{Built, Kind};
-use super::shell::{must_pass, output_within, program};
+use super::shell::{cargo, must_pass, output_within, program};
 use super::{Depth, Done, debian, nextest};
+use crate::folders::target_folder;
 use crate::integration::{on_new_broker, variable, with_broker};
 use crate::outcome::{Ended, Failure, say};
 
@@ -89,15 +90,15 @@ pub(super) fn bank(_: Depth) -> Ended<Done> {
     must_pass(nextest::command(&[&test[..], &["--no-run"]].concat())?)?;
     debian::with_lists(|| must_pass(program("apt-cache".as_ref(), &["depends", "postgresql"])))?;
     let pgbouncer = debian::program_folder("pgbouncer")?;
-    let production = Built::all(Kind::Example)?.into_iter().find(|it| it.name == "production");
-    let production =
-        production.ok_or_else(|| Failure::Broken("there is no example production".to_owned()))?;
+    // This example has a unit test, so `cargo test` does not build it as a program.
+    must_pass(cargo(&[&["build"], &build[1..], &["--example", "production"]].concat()))?;
+    let production = target_folder().join("debug/examples/production");
     with_broker("bank-rocketmq", Place::usual(Broker::Rocketmq), |rocketmq, _| {
         on_new_broker("bank-kafka", Place::usual(Broker::Kafka), |kafka, _| {
             let mut test = nextest::command(&test)?;
             test.envs([kafka, rocketmq].map(|it| (variable(it), &it.address)));
             test.env("KEYLANE_PGBOUNCER", &pgbouncer);
-            test.env("KEYLANE_PRODUCTION", production.command().get_program());
+            test.env("KEYLANE_PRODUCTION", &production);
             nextest::run(test)
         })
     })
