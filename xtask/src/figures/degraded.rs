@@ -28,11 +28,12 @@ const CONDITIONS: [(&str, &str); 14] = [
 
 pub(super) fn table(broker: &str, output: &str) -> Ended<String> {
     let mut table = String::new();
-    for pair in rows::read(output, HEADER)?.chunks(2) {
-        let name = pair[0].text(0);
+    for clients in rows::read(output, HEADER)?.chunk_by(|a, b| a.text(0) == b.text(0)) {
+        let ours = clients[0];
+        let name = ours.text(0);
         let failed = |why| Failure::other(name, why);
-        let &[ours, theirs] = pair else { return Err(failed("expected a row for each client")) };
-        if ours.text(1) != "keylane" || theirs.text(0) != name {
+        let expected = if name.starts_with("ten-") { 1 } else { 2 };
+        if ours.text(1) != "keylane" || clients.len() != expected {
             return Err(failed("expected a row for each client"));
         }
         // The page states this of Keylane, and names the other clients' faults.
@@ -43,17 +44,17 @@ pub(super) fn table(broker: &str, output: &str) -> Ended<String> {
         let label = CONDITIONS.iter().find(|(known, _)| *known == condition);
         let (_, label) = label.ok_or_else(|| failed("the row has no label"))?;
         let proxy = if route == "proxy" { ", proxy" } else { "" };
-        table += &format!("| {broker} | {label}{proxy} | {} ", cells(ours, theirs)?);
-        table += &format!("| {} |\n", faults(theirs));
+        table += &format!("| {broker} | {label}{proxy} | {} ", cells(clients)?);
+        table += &format!("| {} |\n", faults(clients[expected - 1]));
     }
     Ok(table)
 }
 
-fn cells(ours: Row<'_>, theirs: Row<'_>) -> Ended<String> {
+fn cells(clients: &[Row<'_>]) -> Ended<String> {
     let mut cells = Vec::new();
     for (column, decimals) in COLUMNS {
         let mut figures = Vec::new();
-        for row in [ours, theirs] {
+        for row in clients {
             match row.text(column) {
                 "-" => {}
                 "failed" if figures.is_empty() => {}

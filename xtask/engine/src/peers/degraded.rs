@@ -46,7 +46,6 @@ pub(super) fn run(flags: &PeersFlags) -> Ended {
     let brokers = brokers::start(flags.broker, &cases)?;
     let start = Instant::now();
     let (runs, stall) = machine::with_longest_stall(|| run_batches(&launcher, &*brokers, &cases));
-    let runs = runs?;
     write(&table::markdown(&runs))?;
     say(&format!("{} cases in {} s", runs.len(), start.elapsed().as_secs()));
     say(&format!("the machine delayed a timer by up to {stall:.1?}"));
@@ -62,24 +61,29 @@ pub(super) fn run(flags: &PeersFlags) -> Ended {
 
 /// Runs the batches in order. Members that have lost their locks wait for a minute or more at the
 /// end of a case, so the next batch starts meanwhile, unless it takes a broker away.
-fn run_batches(launcher: &Launcher, brokers: &dyn Brokers, cases: &[Case]) -> Ended<Vec<Run>> {
+fn run_batches(launcher: &Launcher, brokers: &dyn Brokers, cases: &[Case]) -> Vec<Run> {
     thread::scope(|scope| {
         let mut batches: Vec<ScopedJoinHandle<'_, _>> = Vec::new();
         let mut runs = Vec::new();
         for cases in cases.chunk_by(|a, b| a.condition.batch() == b.condition.batch()) {
             if matches!(cases[0].condition.batch(), Batch::Outage(_)) {
                 for batch in batches.drain(..) {
-                    runs.extend(join(batch)?);
+                    runs.extend(join(batch));
                 }
             }
             let (busy, until_idle) = mpsc::channel();
-            batches.push(scope.spawn(move || run_batch(launcher, brokers, cases, busy)));
+            batches.push(scope.spawn(move || {
+                run_batch(launcher, brokers, cases, busy).unwrap_or_else(|failure| {
+                    let failed = || Err(Failure::other("run its batch", &failure));
+                    cases.iter().map(|case| Run { case: *case, measured: failed() }).collect()
+                })
+            }));
             _ = until_idle.recv();
         }
         for batch in batches {
-            runs.extend(join(batch)?);
+            runs.extend(join(batch));
         }
-        Ok(runs)
+        runs
     })
 }
 

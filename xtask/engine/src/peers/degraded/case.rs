@@ -137,13 +137,17 @@ fn all(broker: Broker) -> Vec<Case> {
         add(Condition::Bottleneck(Spread { megabits: 6 }), &[Direct]);
     }
     add(Condition::Bottleneck(Quota), &[if is_kafka { Direct } else { Proxy }]);
-    add(Condition::Bottleneck(Shared { megabits: 60 }), routes);
+    if !is_kafka {
+        add(Condition::Bottleneck(Shared { megabits: 60 }), routes);
+    }
     let round_trips = [RoundTrip { millis: 250 }, RoundTrip { millis: 1_000 }];
     for incident in
         [[Healthy].as_slice(), &round_trips, &[Cut, Hole, Hung, Killed, Restarted]].concat()
     {
         add(Condition::Incident(incident), &[Direct]);
     }
+    // Starting ten JVMs would keep two cores busy for most of the case.
+    cases.retain(|case| case.condition.batch() != Batch::Shared || case.client.is_keylane());
     cases
 }
 
@@ -259,10 +263,10 @@ mod tests {
 
     #[test]
     fn each_batch_is_contiguous() {
-        for broker in [Broker::Kafka, Broker::Rocketmq] {
+        for (broker, count) in [(Broker::Kafka, 5), (Broker::Rocketmq, 6)] {
             let mut batches: Vec<_> = all(broker).iter().map(|it| it.condition.batch()).collect();
             batches.dedup();
-            assert_eq!(batches.len(), 6);
+            assert_eq!(batches.len(), count);
         }
     }
 }

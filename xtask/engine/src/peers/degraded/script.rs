@@ -25,11 +25,9 @@ const BOTTLENECK_ROUND_TRIP: Duration = Duration::from_millis(30);
 /// How long a bottleneck is measured: two leases of a RocketMQ lock.
 const STEADY: Duration = Duration::from_secs(60);
 /// The bandwidth before a link narrows, and how long it lasts.
-const WIDE: (u32, Duration) = (100, Duration::from_secs(8));
+const WIDE: (u32, Duration) = (100, Duration::from_secs(6));
 const REPAIRED_MEGABITS: u32 = 1_000;
 const CONNECTIONS_MAX: usize = 8;
-/// More than a member's requests and responses before its first messages.
-const START_BYTES: u64 = 100_000;
 /// The time from a new member's start to the old one's stop, and from there to a bottleneck's end.
 const DEPLOY_STEP: Duration = Duration::from_secs(25);
 /// How long the group runs undisturbed before an incident. Java's client first commits after 10 s.
@@ -95,21 +93,19 @@ impl<'a> Script<'a> {
         let link = match case.condition {
             Condition::Incident(_) => Link::unlimited(Duration::ZERO),
             Condition::Bottleneck(bottleneck) => {
-                let megabits = match bottleneck {
-                    Bottleneck::Narrowing { .. } => WIDE.0,
-                    _ if has_kafka_quota(&case) => REPAIRED_MEGABITS,
-                    _ => bottleneck.megabits(),
-                };
+                let megabits =
+                    if has_kafka_quota(&case) { REPAIRED_MEGABITS } else { bottleneck.megabits() };
                 Link::limited(BOTTLENECK_ROUND_TRIP, megabits)
             }
         };
         Ok(Self { case, stage, groups, link, relays: Vec::new(), old: None, earlier_log_lines: 0 })
     }
 
-    /// Starts an incident's two members, and waits until they have divided the queues.
+    /// Starts the members, and waits until they work. Starting a JVM takes the CPU time of many
+    /// cases, so nothing is measured meanwhile.
     pub(super) fn warm_up(&mut self) -> Ended {
-        if matches!(self.case.condition, Condition::Bottleneck(_)) {
-            return Ok(());
+        if let Condition::Bottleneck(bottleneck) = self.case.condition {
+            return self.warm_up_bottleneck(bottleneck);
         }
         for _ in 0..2 {
             let member = self.start_member(0)?;
@@ -159,15 +155,21 @@ impl<'a> Script<'a> {
         Ok(observed.measure(&self.case, self.stage.traffic))
     }
 
-    fn run_bottleneck(&mut self, bottleneck: Bottleneck) -> Ended<Observed> {
+    fn warm_up_bottleneck(&mut self, bottleneck: Bottleneck) -> Ended {
         self.set_kafka_quota(bottleneck.megabits())?;
         for group in (0..self.groups.len()).rev() {
             self.old = Some(self.start_member(group)?);
         }
+        for group in &mut self.groups {
+            group.until("a first call", |group| group.calls() > 0)?;
+        }
+        Ok(())
+    }
+
+    fn run_bottleneck(&mut self, bottleneck: Bottleneck) -> Ended<Observed> {
         let link = Arc::clone(&self.link);
-        let start_bytes = START_BYTES * self.groups.len() as u64;
-        self.groups[0].until("the first messages", |_| link.bytes() > start_bytes)?;
         if let Bottleneck::Narrowing { megabits } = bottleneck {
+            link.set_megabits(WIDE.0);
             thread::sleep(WIDE.1);
             link.set_megabits(megabits);
         }

@@ -87,7 +87,10 @@ impl Brokers for RocketMq {
         let message = Outgoing::new(Bytes::copy_from_slice(payload));
         for (queue, keys) in batches {
             let batch: Vec<_> = keys.iter().map(|key| message.clone().key(key)).collect();
-            self.0.client().send_batch(*queue, &batch).map_err(failed("send"))?;
+            let send = || self.0.client().send_batch(*queue, &batch);
+            // A request can time out on a busy machine. If it was stored nevertheless, the queue
+            // gets a further message, and its later waits are understated by one interval.
+            send().or_else(|_| send()).or_else(|_| send()).map_err(failed("send"))?;
         }
         Ok(())
     }
