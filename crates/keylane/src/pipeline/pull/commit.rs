@@ -80,6 +80,15 @@ pub(crate) struct Snapshot<'a> {
     pub(crate) census: &'a dyn Fn() -> Option<&'a Census>,
 }
 
+/// The maximum length of a commit's metadata, in characters.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct MetadataRoom {
+    pub(crate) whole: usize,
+    /// The limit for a list of keys or tenants. The next owner cannot shorten such a list, so it
+    /// must fit into a periodic commit, even if a last commit has more room.
+    pub(crate) for_keys: usize,
+}
+
 /// The commit to send next.
 pub(crate) struct Next {
     pub(crate) choice: Choice,
@@ -116,15 +125,14 @@ impl Commits {
         self.finished
     }
 
-    /// Chooses a commit for all finished messages, with `characters` as the maximum length of the
-    /// metadata. Returns `None` if no commit is safe now.
+    /// Chooses a commit for all finished messages. Returns `None` if no commit is safe now.
     pub(crate) fn choose(
         &self,
         snapshot: &Snapshot<'_>,
-        characters: usize,
+        room: MetadataRoom,
         config: &Config,
     ) -> Option<Choice> {
-        self.choose_next(snapshot, characters, None, config).map(|next| next.choice)
+        self.choose_next(snapshot, room, None, config).map(|next| next.choice)
     }
 
     /// Like [`choose`](Self::choose), but splits the commit so that its outputs fit into one
@@ -132,7 +140,7 @@ impl Commits {
     pub(crate) fn choose_next(
         &self,
         snapshot: &Snapshot<'_>,
-        characters: usize,
+        MetadataRoom { whole: characters, for_keys }: MetadataRoom,
         mut bytes_max: Option<usize>,
         config: &Config,
     ) -> Option<Next> {
@@ -143,6 +151,7 @@ impl Commits {
         let uncommitted_max = if may_lag { config.span_max } else { 0 };
         let room = Room {
             characters,
+            key_characters: for_keys,
             split: None,
             version: config.route_version.unwrap_or(0),
             routing: self.trust.routing(snapshot.epoch, config),

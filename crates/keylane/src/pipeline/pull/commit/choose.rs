@@ -42,6 +42,8 @@ pub(crate) struct Choice {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Room {
     pub(super) characters: usize,
+    /// The limit for a list of keys or tenants. At most `characters`.
+    pub(super) key_characters: usize,
     /// The position from which no new message may be covered, if the commit is split.
     pub(super) split: Option<Position>,
     /// The option `route_version`.
@@ -102,14 +104,15 @@ fn choose_own(encoder: &Encoder<'_>, snapshot: &Snapshot<'_>, room: Room) -> Opt
         return plain;
     }
     let plain = plain.or_else(|| encoder.encode(carried.clone(), &runs, watermark.get()));
+    let keys_encoder = Encoder { most: room.key_characters, ..*encoder };
     let routing = room.routing.filter(|_| most > 0);
     let census = routing.and_then(|routing| Some((routing, (snapshot.census)()?)));
     let by_key =
-        census.and_then(|(routing, census)| encoder.by_key(census, routing, carried.clone()));
+        census.and_then(|(routing, census)| keys_encoder.by_key(census, routing, carried.clone()));
     let tenants = room.tenants.filter(|_| !has_outputs);
     let runs_end = stored.runs().last().map_or(0, |run| run.end);
     let by_tenant = census.zip(tenants).and_then(|((routing, census), version)| {
-        encoder
+        keys_encoder
             .by_tenant(census, routing, version)
             .filter(|it| it.reach() >= frontier.max(runs_end))
     });

@@ -7,6 +7,7 @@ use keylane_source::{Message, SeekTo, SourceError};
 
 use super::{Queue, State};
 use crate::observer::Event;
+use crate::pipeline::pull::commit::MetadataRoom;
 use crate::pipeline::pull::context::StepContext;
 use crate::pipeline::pull::crashes::MarkStore;
 use crate::pipeline::pull::crashes::evidence::{EpochView, Evidence, Progress};
@@ -96,8 +97,13 @@ impl Queue {
 
     /// Returns how many characters of commit metadata are available after reserving room for the
     /// mark.
-    pub(super) fn metadata_room(&self, cx: &StepContext<'_>) -> usize {
-        let most = self.metadata_max(cx);
+    pub(super) fn metadata_room(&self, cx: &StepContext<'_>) -> MetadataRoom {
+        let whole = self.room_beside_mark(self.metadata_max(cx), cx);
+        let periodic = self.room_beside_mark(cx.source.metadata_max(), cx);
+        MetadataRoom { whole, for_keys: periodic.min(whole) }
+    }
+
+    fn room_beside_mark(&self, most: usize, cx: &StepContext<'_>) -> usize {
         if self.evidence.is_none() || store(cx).is_some() {
             return most;
         }

@@ -115,7 +115,7 @@ impl Queue {
                     || (covers_calls && left_out() == 0),
             )
         };
-        room > 0 && self.with_snapshot(cx.shards, true, is_covered).unwrap_or(false)
+        room.whole > 0 && self.with_snapshot(cx.shards, true, is_covered).unwrap_or(false)
     }
 
     /// Counts the finished messages that the stored commit does not cover.

@@ -200,6 +200,40 @@ fn check(
     assert!(is_true, "{list:?} repeats {real}, not {count:?}");
 }
 
+#[test]
+fn a_last_commit_lists_no_more_keys_than_the_next_owner_can_commit() {
+    // Every second message is unfinished, so that ranges outgrow any room sooner than keys do.
+    const MESSAGES: u64 = 40_000;
+    let key = |at: u64| match at % 2 {
+        0 if at < MESSAGES / 2 => 1,
+        0 => 2 + at / 2 % 40,
+        _ => 0,
+    };
+    let topic: Topic = (0..MESSAGES).map(|at| (at, (key(at), Tenant::new(None, 0)))).collect();
+    let periodic = Room {
+        characters: 200,
+        key_characters: 200,
+        split: None,
+        version: 0,
+        routing: Config::default().routing(),
+        tenants: None,
+        uncommitted_max: None,
+        is_withdrawing: false,
+    };
+    let (watermark, text) = (Watermark::ZERO, String::new());
+    let empty = Choice { watermark, text, truncated_at: None, is_inherited: false };
+    let mut owner = Owner::new(&topic, &empty);
+    owner.read(topic.len());
+    owner.received = MESSAGES;
+    owner.finish_if(|key| key == 0);
+    let config = Config::default();
+    let (last, _) = owner.commit(&empty, Room { characters: 2_400, ..periodic }, &config);
+    assert!(last.list().by_key().is_some() && last.reach() >= MESSAGES / 2, "{last:?}");
+
+    let (first, _) = Owner::new(&topic, &last).commit(&last, periodic, &config);
+    assert!(first.list().frontier() >= MESSAGES / 2, "{first:?}");
+}
+
 proptest! {
     #![proptest_config(ProptestConfig {
         rng_seed: RngSeed::Fixed(1),
@@ -229,6 +263,7 @@ proptest! {
         let topic: Topic = (0..).zip(messages).map(message).collect();
         let room = Room {
             characters,
+            key_characters: characters,
             split: None,
             version: 0,
             routing: Config::default().routing().filter(|_| lists_keys),
