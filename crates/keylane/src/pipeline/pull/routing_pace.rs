@@ -23,7 +23,11 @@ const POOL_PORTION: usize = 4;
 
 #[derive(Debug)]
 pub(crate) struct RoutingPace {
+    /// The size that the latest slices of all queues suggest. It protects the other queues when a
+    /// function turns slow.
     slice: usize,
+    /// The same for each queue, by slot, because a function can be slow for only one topic.
+    queue_slices: Vec<usize>,
     slice_min: usize,
     slice_max: usize,
     /// The routing time of the current step.
@@ -45,6 +49,7 @@ impl RoutingPace {
         let slice_min = threads.map_or(1, |threads| POOL_PORTION * threads.max(2));
         Self {
             slice: slice_min,
+            queue_slices: Vec::new(),
             slice_min,
             slice_max: SLICE_MAX * threads.unwrap_or(1),
             spent: Duration::ZERO,
@@ -66,16 +71,22 @@ impl RoutingPace {
     pub(crate) fn next_slice(&mut self, slot: usize) -> Option<usize> {
         let must_wait = self.spent >= STEP_TIME || self.served.iter().any(|served| served == slot);
         self.has_deferred |= must_wait;
-        (!must_wait).then_some(self.slice)
+        let own = self.queue_slices.get(slot).copied().unwrap_or(self.slice_min);
+        (!must_wait).then_some(own.min(self.slice))
     }
 
     /// Records how long a slice of this many messages took, and whether all of them were admitted.
     pub(crate) fn record(&mut self, slot: usize, messages: usize, took: Duration, is_whole: bool) {
-        if took > SLICE_TIME {
-            let fitting = messages as u128 * SLICE_TIME.as_nanos() / took.as_nanos();
-            self.slice = usize::try_from(fitting).unwrap_or(messages).max(self.slice_min);
-        } else if is_whole && messages >= self.slice && took <= SLICE_TIME / 2 {
-            self.slice = (2 * self.slice).min(self.slice_max);
+        if self.queue_slices.len() <= slot {
+            self.queue_slices.resize(slot + 1, self.slice_min);
+        }
+        for slice in [&mut self.slice, &mut self.queue_slices[slot]] {
+            if took > SLICE_TIME {
+                let fitting = messages as u128 * SLICE_TIME.as_nanos() / took.as_nanos();
+                *slice = usize::try_from(fitting).unwrap_or(messages).max(self.slice_min);
+            } else if is_whole && messages >= *slice && took <= SLICE_TIME / 2 {
+                *slice = (2 * *slice).min(self.slice_max);
+            }
         }
         self.spent += took;
         if self.spent >= STEP_TIME {
@@ -120,9 +131,19 @@ mod tests {
     #[test]
     fn a_fast_function_is_never_deferred_and_one_slice_notices_that_it_is_slow() {
         let mut pace = RoutingPace::with_threads(None);
-        assert_eq!(step(&mut pace, Duration::from_micros(10)), [1_023, 1_024, 1_024]);
+        assert_eq!(step(&mut pace, Duration::from_micros(10)), [1_023; 3]);
         assert!(!pace.has_deferred());
         let steps = [(); 2].map(|()| step(&mut pace, Duration::from_millis(100)));
         assert_eq!(steps, [[SLICE_MAX, 0, 0], [0, 3, 0]]);
+    }
+
+    #[test]
+    fn a_fast_queue_does_not_enlarge_the_slices_of_a_slow_one() {
+        let mut pace = RoutingPace::with_threads(None);
+        for _ in 0..10 {
+            let slice = pace.next_slice(0).unwrap();
+            pace.record(0, slice, Duration::ZERO, true);
+        }
+        assert_eq!([0, 1].map(|slot| pace.next_slice(slot)), [Some(SLICE_MAX), Some(1)]);
     }
 }
