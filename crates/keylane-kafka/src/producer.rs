@@ -300,7 +300,9 @@ impl KafkaProducer {
     /// # Errors
     ///
     /// The message was refused or not confirmed in time; in the latter case it may still be stored.
-    /// The error is fatal if a retry cannot succeed, for example because the message is too large.
+    /// The error is fatal if the message is invalid or too large. The broker refuses whole batches,
+    /// so keep the property `batch.size` (1 MB) below the topic's `max.message.bytes`: otherwise a
+    /// small message can get that error too.
     #[doc(alias("send_sync", "send_blocking"))]
     pub fn send_and_wait(&self, record: Record<'_>, timeout: Duration) -> Result<(), SourceError> {
         let deadline = Instant::now() + timeout.min(WAIT_MAX);

@@ -57,7 +57,8 @@ impl Consumer {
     /// Use it when invalid messages block their keys, and health reports
     /// [`DeadLetterBudget`](crate::ProblemKind::DeadLetterBudget). Each waiting message is called
     /// again. Only a message that is then malformed, rejected or out of retries is dead-lettered,
-    /// so valid messages still run, in order.
+    /// so valid messages still run, in order. A policy that skips messages that are out of retries
+    /// skips them here too.
     ///
     /// First make sure that the messages are at fault: during a fault such as a missing column,
     /// this dead-letters the whole backlog of every queue. The budget still applies to later

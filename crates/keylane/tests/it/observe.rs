@@ -38,6 +38,7 @@ fn scenario_25_lag_is_never_negative_and_absent_where_it_is_unknown() {
     // The source does not report the start position of an empty queue that is read from its first
     // message. So the lag is unknown until a message arrives, rather than guessed.
     assert_eq!(lag(2), None);
+    assert_eq!(consumer.metrics().lag(), 10);
     rig.produce(q(2), "K");
     rig.wait_for_commit(q(2), 501);
     eventually("q2's lag", || lag(2) == Some(0));
