@@ -6,11 +6,13 @@ mod by_hand;
 mod traffic;
 mod usage;
 
+use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use keylane_source::{
-    FetchLimits, Message, MessageParts, Offset, QueueId, SeekTo, Source, SourceEvent,
+    FetchLimits, Headers, HeadersBuilder, Message, MessageParts, Offset, QueueId, SeekTo, Source,
+    SourceEvent,
 };
 use keylane_testkit::memory::MemoryTopic;
 
@@ -38,6 +40,31 @@ pub fn topic(queues: u32, messages: u64) -> MemoryTopic {
 
 /// Like [`topic`], but with the given number of distinct keys.
 pub fn topic_of(queues: u32, messages: u64, keys: u64) -> MemoryTopic {
+    let blocks = blocks(keys);
+    MemoryTopic::generate("bench", queues, messages / u64::from(queues), move |queue, offset| {
+        make(&blocks, queue, offset, Headers::default())
+    })
+}
+
+/// Like [`topic`], but each message has six headers of 18 bytes. They are copied when the message
+/// is read, as a broker's source does.
+pub fn topic_with_headers(queues: u32, messages: u64) -> MemoryTopic {
+    const NAMES: [&[u8]; 6] =
+        [b"trace-id", b"event-id", b"producer", b"category", b"revision", b"encoding"];
+    thread_local!(static BUILDER: RefCell<HeadersBuilder> = RefCell::default());
+    let blocks = blocks(KEYS);
+    MemoryTopic::generate("bench", queues, messages / u64::from(queues), move |queue, offset| {
+        let headers = BUILDER.with_borrow_mut(|builder| {
+            for name in NAMES {
+                builder.push(name, Some(b"0123456789"));
+            }
+            builder.finish()
+        });
+        make(&blocks, queue, offset, headers)
+    })
+}
+
+fn blocks(keys: u64) -> Vec<Bytes> {
     let mut places = 0..keys.max(KEYS).next_multiple_of(BLOCK as u64);
     let mut block = || -> Option<Bytes> {
         let mut block = Vec::with_capacity(BLOCK * (KEY + PAYLOAD));
@@ -52,13 +79,10 @@ pub fn topic_of(queues: u32, messages: u64, keys: u64) -> MemoryTopic {
         }
         (!block.is_empty()).then(|| block.into())
     };
-    let blocks: Vec<Bytes> = std::iter::from_fn(&mut block).collect();
-    MemoryTopic::generate("bench", queues, messages / u64::from(queues), move |queue, offset| {
-        make(&blocks, queue, offset)
-    })
+    std::iter::from_fn(&mut block).collect()
 }
 
-fn make(blocks: &[Bytes], queue: QueueId, offset: Offset) -> Message {
+fn make(blocks: &[Bytes], queue: QueueId, offset: Offset, headers: Headers) -> Message {
     let place = usize::try_from(offset.get()).unwrap_or_default();
     // Start each queue at a different block.
     let block = &blocks[(place / BLOCK + queue.index() as usize * 7) % blocks.len()];
@@ -69,6 +93,7 @@ fn make(blocks: &[Bytes], queue: QueueId, offset: Offset) -> Message {
         MessageParts {
             key: Some(block.slice(at..at + KEY)),
             payload: Some(block.slice(at + KEY..at + KEY + PAYLOAD)),
+            headers,
             ..MessageParts::default()
         },
     )

@@ -21,8 +21,8 @@ use std::process::{Command, ExitCode};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use benches::topic_of;
-use keylane_testkit::memory::MemorySource;
+use benches::{topic_of, topic_with_headers};
+use keylane_testkit::memory::{MemorySource, MemoryTopic};
 use keylane_verify::parts::{Committing, Inline, Options, Tracking};
 use keylane_verify::{Message, Outcome, listen};
 
@@ -48,7 +48,7 @@ type SetUp = fn() -> Run;
 
 /// All cases. The last [`DEEP`] cases are slow to set up in valgrind, so they run only with `--
 /// --deep`.
-const CASES: [(&str, SetUp); 25] = [
+const CASES: [(&str, SetUp); 26] = [
     ("router: from the source to the channels", || router(Options::None)),
     ("router, with route_by", || router(Options::RouteBy)),
     ("router, with a service's key and tenant", || router(Options::Tenants)),
@@ -64,6 +64,7 @@ const CASES: [(&str, SetUp); 25] = [
     ("tracker: registered, finished, watermark", tracker),
     ("committer: a commit and its answer", committer),
     ("engine: 1 queue", || turns(1, 10_000, 20_000, PULL)),
+    ("engine: 1 queue, six headers", with_headers),
     ("engine: 100 queues", || turns(100, 10_000, 20_000, PULL)),
     ("engine: 10,000 queues", || turns(10_000, 10_000, 20_000, PULL)),
     ("engine: 10 keys", || turns(1, 10, 20_000, PULL)),
@@ -81,6 +82,10 @@ const DEEP: usize = 2;
 fn engine(queues: u32, keys: u64, in_flight: Option<usize>, pull: usize, flow: Options) -> Engine {
     let messages = (in_flight.unwrap_or(0) as u64 + 2 * COUNTED).max(u64::from(queues) * 1_024);
     let topic = topic_of(queues, messages.next_multiple_of(u64::from(queues)), keys);
+    engine_on(&topic, in_flight, pull, flow)
+}
+
+fn engine_on(topic: &MemoryTopic, in_flight: Option<usize>, pull: usize, flow: Options) -> Engine {
     let nothing = listen::each(|message: &Message, _| {
         black_box(message.payload());
         Ok(Outcome::Done)
@@ -140,9 +145,19 @@ fn committer() -> Run {
 /// Prepares a case that keeps the engine near its in-flight limit. The case alternates between
 /// handling messages and pulling replacements.
 fn turns(queues: u32, keys: u64, in_flight: usize, pull: usize) -> Run {
-    let mut engine = engine(queues, keys, Some(in_flight), pull, Options::None);
+    let engine = engine(queues, keys, Some(in_flight), pull, Options::None);
     // Leave room for one poll, which returns one fetch from each of up to eight queues.
-    let full = in_flight as u64 - pull as u64 * u64::from(queues.min(8));
+    keep_full(engine, in_flight as u64 - pull as u64 * u64::from(queues.min(8)))
+}
+
+/// Like [`turns`] on one queue, but with messages that have headers.
+fn with_headers() -> Run {
+    const IN_FLIGHT: usize = 20_000;
+    let topic = topic_with_headers(1, IN_FLIGHT as u64 + 2 * COUNTED);
+    keep_full(engine_on(&topic, Some(IN_FLIGHT), PULL, Options::None), (IN_FLIGHT - PULL) as u64)
+}
+
+fn keep_full(mut engine: Engine, full: u64) -> Run {
     while engine.in_flight() < full {
         engine.pull();
     }
