@@ -7,10 +7,8 @@ use super::*;
 
 #[test]
 fn a_batch_that_was_suspended_before_a_rebalance_is_split_at_once() {
-    let limits = [
-        FailurePolicy::default().attempts_max(1),
-        FailurePolicy::default().give_up_after(50 * MS),
-    ];
+    let limits =
+        [FailurePolicy::default().attempts_max(1), FailurePolicy::default().give_up_after(50 * MS)];
     for (mode, policy) in [Mode::KeySharded, Mode::QueueLocked].into_iter().zip(limits) {
         let topic = Topic::new();
         let message = |at| Message::new(q(0), offset(at)).with_key("key");
