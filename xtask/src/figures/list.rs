@@ -62,6 +62,8 @@ pub(super) const MEASUREMENTS: &[Measurement] = &[
     on(Kafka, "memory", FORWARD, "footprint 600000 160000"),
     Measurement { name: "handover-rocketmq", method: Method::Stage("handover", Rocketmq) },
     Measurement { name: "handover-kafka", method: Method::Stage("handover", Kafka) },
+    Measurement { name: "degraded-rocketmq", method: Method::Stage("degraded", Rocketmq) },
+    Measurement { name: "degraded-kafka", method: Method::Stage("degraded", Kafka) },
 ];
 
 const fn local(name: &'static str, program: Program, arguments: &'static str) -> Measurement {
