@@ -238,19 +238,23 @@ mod tests {
 
     proptest! {
         #[test]
-        fn packed_headers_equal_their_list(lists in vec(vec((bytes(), proptest::option::of(bytes())), 0..8), 1..4)) {
+        fn packed_headers_equal_their_list(
+            lists in vec(vec((bytes(), proptest::option::of(bytes())), 0..8), 1..4),
+        ) {
             let mut builder = HeadersBuilder::default();
             for list in lists {
                 builder.push(b"dropped", None);
                 builder.clear();
-                let expected: Vec<_> = list.iter().map(|(name, value)| (&name[..], value.as_deref())).collect();
+                let expected: Vec<_> =
+                    list.iter().map(|(name, value)| (&name[..], value.as_deref())).collect();
                 for (name, value) in &expected {
                     builder.push(name, *value);
                 }
                 let headers = builder.finish();
                 prop_assert_eq!(headers.iter().collect::<Vec<_>>(), &expected[..]);
                 prop_assert_eq!(headers.iter().size_hint(), (list.len(), Some(list.len())));
-                let size = expected.iter().map(|(name, value)| name.len() + value.map_or(0, <[u8]>::len));
+                let size =
+                    expected.iter().map(|(name, value)| name.len() + value.map_or(0, <[u8]>::len));
                 prop_assert_eq!((headers.len(), headers.size()), (list.len(), size.sum()));
                 prop_assert_eq!(headers, list.into_iter().collect());
             }
