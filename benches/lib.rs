@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use keylane_source::{
-    FetchLimits, Headers, HeadersBuilder, Message, MessageParts, Offset, QueueId, SeekTo, Source,
+    FetchLimits, HeadersBuilder, Message, MessageParts, Offset, QueueId, SeekTo, Source,
     SourceEvent,
 };
 use keylane_testkit::memory::MemoryTopic;
@@ -42,7 +42,7 @@ pub fn topic(queues: u32, messages: u64) -> MemoryTopic {
 pub fn topic_of(queues: u32, messages: u64, keys: u64) -> MemoryTopic {
     let blocks = blocks(keys);
     MemoryTopic::generate("bench", queues, messages / u64::from(queues), move |queue, offset| {
-        make(&blocks, queue, offset, Headers::default())
+        make(&blocks, queue, offset)
     })
 }
 
@@ -60,7 +60,7 @@ pub fn topic_with_headers(queues: u32, messages: u64) -> MemoryTopic {
             }
             builder.finish()
         });
-        make(&blocks, queue, offset, headers)
+        make(&blocks, queue, offset).with_headers(headers)
     })
 }
 
@@ -82,7 +82,7 @@ fn blocks(keys: u64) -> Vec<Bytes> {
     std::iter::from_fn(&mut block).collect()
 }
 
-fn make(blocks: &[Bytes], queue: QueueId, offset: Offset, headers: Headers) -> Message {
+fn make(blocks: &[Bytes], queue: QueueId, offset: Offset) -> Message {
     let place = usize::try_from(offset.get()).unwrap_or_default();
     // Start each queue at a different block.
     let block = &blocks[(place / BLOCK + queue.index() as usize * 7) % blocks.len()];
@@ -93,7 +93,6 @@ fn make(blocks: &[Bytes], queue: QueueId, offset: Offset, headers: Headers) -> M
         MessageParts {
             key: Some(block.slice(at..at + KEY)),
             payload: Some(block.slice(at + KEY..at + KEY + PAYLOAD)),
-            headers,
             ..MessageParts::default()
         },
     )
