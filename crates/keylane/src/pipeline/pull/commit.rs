@@ -144,6 +144,16 @@ impl Commits {
         mut bytes_max: Option<usize>,
         config: &Config,
     ) -> Option<Next> {
+        // The next owner cannot keep a longer list in its periodic commits, so a second handover or
+        // a crash would repeat messages. Use the extra room only if it prevents redeliveries now.
+        if for_keys < characters {
+            let periodic = MetadataRoom { whole: for_keys, for_keys };
+            let next = self.choose_next(snapshot, periodic, bytes_max, config);
+            if next.as_ref().is_some_and(|it| it.choice.redelivered(snapshot, config).messages == 0)
+            {
+                return next;
+            }
+        }
         let stored = self.stored(config);
         // Let the committed offset lag only under the policy `Earliest`. Retention may delete the
         // messages at a lagging offset, and the other policies would then skip ahead or fail.
