@@ -201,7 +201,6 @@ impl Judge<'_> {
                 // engine may then dead-letter it beyond the burst.
                 let is_stray = record.is_invalid() && record.arrival <= quiet.start;
                 !is_stray
-                    && !self.is_outdated(record)
                     && !record.is_fatal
                     && record.dead_lettered_at.is_some_and(|at| quiet.contains(&at))
             });
@@ -216,19 +215,6 @@ impl Judge<'_> {
             })?;
         }
         Ok(())
-    }
-
-    /// Returns whether `decodable` has shown a dead letter to be invalid: it rejects the message, and
-    /// a later message of the queue that it accepts had arrived.
-    fn is_outdated(&self, record: &Record) -> bool {
-        let is_proof = |later: &Record| {
-            (later.queue == record.queue && later.offset > record.offset)
-                && !later.is_undecodable
-                && Some(later.arrival) <= record.dead_lettered_at
-        };
-        self.scenario.has_decodable
-            && record.is_undecodable
-            && self.run.records.iter().any(is_proof)
     }
 
     fn gives_up_stray_malformed_messages(&self) -> Verdict {
