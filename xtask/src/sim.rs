@@ -49,7 +49,7 @@ pub(crate) struct SimFlags {
     /// Runs a service and the forwarder through incidents, and judges their healthy messages
     #[arg(long, conflicts_with_all = ["corpus", "schedule", "downstream"])]
     pub(crate) incidents: bool,
-    /// Checks when messages are given up, in the histories of one shard; a seed is a history's number
+    /// Checks when one shard dead-letters messages; a seed is the number of a history
     #[arg(long, conflicts_with_all = ["corpus", "schedule", "downstream", "incidents"])]
     #[arg(conflicts_with_all = ["plain_loop", "goals"], requires = "seed")]
     pub(crate) histories: bool,

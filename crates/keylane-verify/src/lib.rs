@@ -7,7 +7,7 @@
 //! | `rig` | simulated consumers and an endpoint, shared by `downstream` and `incidents` |
 //! | `downstream` | measures goodput and latency of flow control under an endless backlog |
 //! | `incidents` | measures how simulated incidents affect healthy messages |
-//! | `promises` | checks when messages are given up, in every short history of one shard |
+//! | `promises` | checks when messages are dead-lettered, in every short history of one shard |
 //! | `goals` | the baseline of performance targets that `downstream` and `incidents` still miss |
 //! | `models` | `loom` models, which explore the interleavings of the state that threads share |
 //! | `fault` | planted bugs, which show that the simulator and the models find bugs |

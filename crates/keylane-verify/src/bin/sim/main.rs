@@ -42,7 +42,7 @@ enum Suite {
     Guarantees,
     /// An incident scenario, which checks that unaffected messages are not harmed.
     Incidents,
-    /// The history of one shard with that number, which checks when messages are given up.
+    /// One shard's history with that number. It checks when messages are dead-lettered.
     Histories,
 }
 
