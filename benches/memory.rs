@@ -1,4 +1,4 @@
-//! Checks that a consumer's memory stays within the bound that docs/operations.md promises.
+//! Checks that a consumer's memory stays within the bound that docs/reference/metrics.md promises.
 //!
 //! Each case runs in its own process, which reads a topic much larger than the in-flight budget and
 //! reports the growth of its resident memory. The cases combine:
@@ -64,7 +64,7 @@ struct Kind {
     fill: fn(Shape) -> Filled,
 }
 
-/// The sources, with the memory allowances that docs/operations.md states.
+/// The sources, with the memory allowances that docs/reference/metrics.md states.
 const KINDS: &[Kind] = &[
     Kind { name: "log", own: 8 * MIB, messages: 0, queue: 0, fill: log::fill },
     #[cfg(feature = "kafka")]

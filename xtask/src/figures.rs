@@ -1,4 +1,5 @@
-//! `cargo xtask figures`: measures this release on this machine, and generates `docs/figures.md`.
+//! `cargo xtask figures`: measures this release on this machine, and generates
+//! `docs/reference/benchmarks.md`.
 //!
 //! `list` names the measurements, and `measure` stores their output in `benches/results`. `page`
 //! fills the template with the `tables` of those files, so a change of the page needs no new
@@ -21,7 +22,7 @@ use crate::outcome::{EXIT_STATUS, Ended};
 use list::{MEASUREMENTS, Measurement};
 
 /// Runs the published benchmarks, stores their output in benches/results, and generates
-/// docs/figures.md. Needs Linux, Java, Maven and an idle machine
+/// docs/reference/benchmarks.md. Needs Linux, Java, Maven and an idle machine
 #[derive(Debug, Args)]
 #[command(after_help = EXIT_STATUS)]
 pub(crate) struct FiguresFlags {

@@ -1,4 +1,4 @@
-//! The released commits, from the table in `docs/upgrading.md`.
+//! The released commits, from the table in `docs/reference/upgrading.md`.
 
 use std::path::{Path, PathBuf};
 
@@ -7,7 +7,7 @@ use crate::ci::copy::WorkspaceCopy;
 use crate::ci::shell::{cargo, must_pass, program};
 use crate::outcome::{Ended, say};
 
-const PAGE: &str = include_str!("../../docs/upgrading.md");
+const PAGE: &str = include_str!("../../docs/reference/upgrading.md");
 
 /// The oldest release with whose API the current code is compatible.
 const FIRST_COMPATIBLE: usize = 2;
@@ -21,7 +21,7 @@ fn all() -> impl Iterator<Item = &'static str> {
 
 /// The commit of the release with this number, which counts from 1.
 pub(crate) fn commit(number: usize) -> &'static str {
-    all().nth(number - 1).expect("docs/upgrading.md lists the release")
+    all().nth(number - 1).expect("docs/reference/upgrading.md lists the release")
 }
 
 /// Returns the commits of the releases whose programs must still compile against the current API.

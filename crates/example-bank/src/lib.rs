@@ -1,6 +1,6 @@
 //! The bank's handlers, which apply each entry once and in its account's order.
 //!
-//! [`ids`] and [`offsets`] are the two recipes of `docs/databases.md`. The program uses the first.
+//! [`ids`] and [`offsets`] are the two recipes of `docs/guide/databases.md`. The program uses the first.
 
 mod batch;
 mod consumer;
@@ -20,7 +20,7 @@ mod tests {
 
     #[test]
     fn the_manual_shows_the_code_that_is_tested_and_measured() {
-        let page = include_str!("../../../docs/databases.md");
+        let page = include_str!("../../../docs/guide/databases.md");
         let files = [
             include_str!("batch.rs"),
             include_str!("consumer.rs"),

@@ -15,22 +15,22 @@ macro_rules! documents {
 documents! {
     readme "crates/keylane/README.md"
     readme_of_log "crates/keylane-log/README.md"
-    failures "docs/failures.md"
-    from_orderly_listener "docs/from-orderly-listener.md"
-    kafka_login "docs/kafka-login.md"
-    kafka_outputs "docs/kafka-outputs.md"
-    listeners "docs/listeners.md"
-    order "docs/order.md"
-    rocketmq_login "docs/rocketmq-login.md"
-    service "docs/service.md"
-    start_kafka "docs/start-kafka.md"
-    start_log "docs/start-log.md"
-    start_rocketmq "docs/start-rocketmq.md"
-    tenants "docs/tenants.md"
+    failures "docs/guide/failures.md"
+    from_java "docs/rocketmq/from-java.md"
+    kafka_logins "docs/kafka/logins.md"
+    kafka_outputs "docs/kafka/outputs.md"
+    listeners "docs/guide/listeners.md"
+    order "docs/guide/order.md"
+    rocketmq_logins "docs/rocketmq/logins.md"
+    service "docs/service/service.md"
+    kafka "docs/guide/kafka.md"
+    embedded_log "docs/reference/embedded-log.md"
+    rocketmq "docs/guide/rocketmq.md"
+    tenants "docs/engine/tenants.md"
 }
 
 #[cfg(feature = "postgres")]
 documents! {
-    databases "docs/databases.md"
-    start "docs/start.md"
+    databases "docs/guide/databases.md"
+    start "docs/guide/start.md"
 }

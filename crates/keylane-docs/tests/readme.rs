@@ -32,5 +32,5 @@ fn the_first_program_says_why_its_listener_fails() {
 #[test]
 fn the_manual_shows_the_production_example_as_it_is() {
     let (_, program) = include_str!("../examples/production.rs").split_once("\n\n").unwrap();
-    assert!(include_str!("../../../docs/start.md").contains(program));
+    assert!(include_str!("../../../docs/guide/start.md").contains(program));
 }

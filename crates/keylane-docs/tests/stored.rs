@@ -1,8 +1,8 @@
 //! Commit metadata, crash marks and dead-letter headers that releases 3 and 4 wrote with the
 //! programs in `samples`.
 //!
-//! `docs/upgrading.md` promises that they stay readable. The samples of the embedded log and of the
-//! redrive journal are in `keylane-log` and `keylane-cli`.
+//! `docs/reference/upgrading.md` promises that they stay readable. The samples of the embedded log
+//! and of the redrive journal are in `keylane-log` and `keylane-cli`.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
 use std::sync::{Arc, Mutex};

@@ -1,5 +1,5 @@
 //! Checks both promises about giving up on a message, in every short history of one shard with its
-//! flow control. `docs/guarantees.md` states the promises.
+//! flow control. `docs/engine/guarantees.md` states the promises.
 //!
 //! | promise | checked by |
 //! | --- | --- |

@@ -119,7 +119,7 @@ fn check_names() -> Ended {
     };
     // Look for metric names in the manual. A test of the engine ensures that the manual matches the
     // exported metrics.
-    let manual = root().join("docs/operations.md");
+    let manual = root().join("docs/reference/metrics.md");
     let manual = fs::read_to_string(&manual).map_err(|it| Failure::other(manual.display(), it))?;
     let constants = ["grep", "-hE", r#"const \w+: &str = "keylane"#, "--", "crates/*/src/*"];
     let constants = output(program(Path::new("git"), &constants))?;

@@ -26,13 +26,13 @@ use terminal::Terminal;
 /// The pages to run, each with the prefix of its service's environment variables. They share one
 /// broker, so their topics and groups must differ.
 const PAGES: [(&str, &str); 5] = [
-    ("docs/start.md", "ACCOUNTS"),
-    ("docs/service.md", "BILLING"),
+    ("docs/guide/start.md", "ACCOUNTS"),
+    ("docs/service/service.md", "BILLING"),
     FORWARD,
-    ("docs/production.md", "KEYLANE_FORWARD"),
-    ("docs/runbook.md", "HOOKS"),
+    ("docs/service/production.md", "KEYLANE_FORWARD"),
+    ("docs/service/runbook.md", "HOOKS"),
 ];
-pub(super) const FORWARD: (&str, &str) = ("docs/forwarder.md", "KEYLANE_FORWARD");
+pub(super) const FORWARD: (&str, &str) = ("docs/service/forwarder.md", "KEYLANE_FORWARD");
 /// The ports that pages use: probes, admin API, a receiver.
 const PORTS: [&str; 3] = ["9464", "9465", "8400"];
 

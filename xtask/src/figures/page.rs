@@ -9,10 +9,10 @@ use crate::folders::root;
 use crate::outcome::{Ended, Failure, say};
 use crate::report::Report;
 
-/// The page's template. It is not named `.md`, because its links are relative to `docs/`.
+/// The page's template. It is not named `.md`, because its links are relative to [`PAGE`].
 const TEMPLATE: &str = "xtask/src/figures/page.md.in";
 const GOALS: &str = "crates/keylane-verify/goals.tsv";
-const PAGE: &str = "docs/figures.md";
+const PAGE: &str = "docs/reference/benchmarks.md";
 
 type Reports = BTreeMap<&'static str, Report>;
 

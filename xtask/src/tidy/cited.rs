@@ -1,11 +1,16 @@
 //! Released code cites pages and headings of the manual, in log lines and API documentation. This
-//! module checks that the cited pages and headings still exist.
+//! module checks that the cited pages and headings still exist, and that readers can find them: a
+//! page that has moved needs a row in the table of [`MOVES`].
 //!
 //! A release cannot be corrected, so entries are added and never removed.
 
 use std::collections::BTreeMap;
 
 use super::Finding;
+use super::links::resolve;
+
+/// The page whose table links each former path to the page's current one.
+const MOVES: &str = "docs/reference/upgrading.md";
 
 /// Each page, with words that one of its headings must contain, in lower case.
 const CITED: &[(&str, Option<&str>)] = &[
@@ -28,8 +33,8 @@ const CITED: &[(&str, Option<&str>)] = &[
 /// Finds the cited pages and headings that are missing from `pages`, which maps paths to texts.
 pub(super) fn check(pages: &BTreeMap<&str, String>) -> Vec<Finding> {
     let missing = |&(file, heading): &(&str, Option<&str>)| {
-        let what = match (pages.get(file), heading) {
-            (None, _) => "released code names this page: keep it".to_owned(),
+        let what = match (find(pages, file), heading) {
+            (None, _) => format!("released code names this page: keep it, or list it in {MOVES}"),
             (Some(text), Some(words)) if !has_heading(text, words) => {
                 format!("released code names the heading {words:?}: keep it")
             }
@@ -38,6 +43,18 @@ pub(super) fn check(pages: &BTreeMap<&str, String>) -> Vec<Finding> {
         Some(Finding { file: file.to_owned(), line: 0, what })
     };
     CITED.iter().filter_map(missing).collect()
+}
+
+/// Returns the text of the page that is at `file`, or has moved from there.
+fn find<'a>(pages: &'a BTreeMap<&str, String>, file: &str) -> Option<&'a String> {
+    if let Some(text) = pages.get(file) {
+        return Some(text);
+    }
+    let first_cell = format!("| `{file}` |");
+    let row = pages.get(MOVES)?.lines().find(|line| line.starts_with(&first_cell))?;
+    let (_, target) = row.split_once("](")?;
+    let path = target.split([')', '#']).next()?;
+    pages.get(resolve(MOVES, path).as_str())
 }
 
 fn has_heading(text: &str, words: &str) -> bool {
@@ -56,10 +73,26 @@ mod tests {
             check(&pages).into_iter().filter(|it| it.file == page).map(|it| it.what).collect()
         };
         assert_eq!(found(Some("# Kafka\n\n## Add partitions")), [""; 0]);
-        assert_eq!(found(None), ["released code names this page: keep it"]);
+        assert_eq!(
+            found(None),
+            [format!("released code names this page: keep it, or list it in {MOVES}")]
+        );
         assert_eq!(
             found(Some("## Growth\n\nAdd partitions.")),
             ["released code names the heading \"add partitions\": keep it"]
         );
+    }
+
+    #[test]
+    fn a_moved_page_needs_a_row_and_keeps_its_heading() {
+        let former = "docs/start-kafka.md";
+        let is_accepted = |moves: &str, text: &str| {
+            let pages = [(MOVES, moves.to_owned()), ("docs/guide/kafka.md", text.to_owned())];
+            check(&pages.into()).iter().all(|finding| finding.file != former)
+        };
+        let row = format!("| `{former}` | [Kafka](../guide/kafka.md#deploy) |");
+        assert!(is_accepted(&row, "## Add partitions"));
+        assert!(!is_accepted(&row, "## Growth"));
+        assert!(!is_accepted("", "## Add partitions"));
     }
 }

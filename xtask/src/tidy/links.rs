@@ -98,7 +98,7 @@ fn wrong(
 }
 
 /// Resolves `path`, which is relative to `file`, to a path from the repository's root.
-fn resolve(file: &str, path: &str) -> String {
+pub(super) fn resolve(file: &str, path: &str) -> String {
     let mut parts: Vec<&str> = file.split('/').collect();
     parts.pop();
     for part in path.split('/') {

@@ -2,7 +2,7 @@
 //!
 //! Each test starts its own database. `KEYLANE_KAFKA` and `KEYLANE_ROCKETMQ` name the brokers.
 //! `KEYLANE_PGBOUNCER` is a folder with PgBouncer's unpacked package, and `KEYLANE_PRODUCTION` the
-//! program of `docs/start.md`.
+//! program of `docs/guide/start.md`.
 #![expect(clippy::unwrap_used, reason = "a failed step fails the test")]
 
 mod adapted;

@@ -15,8 +15,8 @@ use crate::recipes::{balance, entry};
 use crate::support::Recipe;
 use crate::{TIMEOUT, until};
 
-const DATABASES: &str = include_str!("../../../../docs/databases.md");
-const START: &str = include_str!("../../../../docs/start.md");
+const DATABASES: &str = include_str!("../../../../docs/guide/databases.md");
+const START: &str = include_str!("../../../../docs/guide/start.md");
 
 fn variable(name: &str) -> String {
     std::env::var(name).unwrap_or_else(|_| panic!("{name} is not set"))

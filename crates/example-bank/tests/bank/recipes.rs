@@ -8,7 +8,7 @@ use keylane::{Message, Offset, Permanent, QueueId};
 use crate::database::Database;
 use crate::support::Recipe;
 
-const PAGE: &str = include_str!("../../../../docs/databases.md");
+const PAGE: &str = include_str!("../../../../docs/guide/databases.md");
 
 pub(crate) fn entry(queue: u32, offset: u64, account: &'static str, cents: i64) -> Message {
     let message = Message::new(QueueId::new("bank", queue), Offset::new(offset).unwrap());

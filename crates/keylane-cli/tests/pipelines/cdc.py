@@ -1,4 +1,4 @@
-"""PostgreSQL, Debezium, the forwarder and a replica, with the settings of `docs/forwarder.md`."""
+"""PostgreSQL, Debezium, the forwarder and a replica, with the settings of `docs/service/forwarder.md`."""
 import itertools
 import os
 import re
@@ -9,7 +9,7 @@ from pathlib import Path
 from confluent_kafka import Consumer, TopicPartition
 from rig import DOCS, KAFKA, Rig, await_commits, count, free_port, listens, until
 
-RECIPE = (DOCS / "forwarder.md").read_text().split("\n## Change data capture\n")[1].split("\n## ")[0]
+RECIPE = (DOCS / "service/forwarder.md").read_text().split("\n## Change data capture\n")[1].split("\n## ")[0]
 JARS = Path(os.environ["PIPELINE_JARS"])
 JAVA = ["java", "-Xmx512m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
 TABLE = """CREATE TABLE items (

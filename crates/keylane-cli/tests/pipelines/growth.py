@@ -1,4 +1,4 @@
-"""A topic grows behind a backlog. The steps in `docs/runbook.md` keep the order that is lost without."""
+"""A topic grows behind a backlog. The steps in `docs/service/runbook.md` keep the order that is lost without."""
 import threading
 import time
 from collections import defaultdict

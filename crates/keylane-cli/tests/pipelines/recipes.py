@@ -16,7 +16,7 @@ from confluent_kafka import Producer
 from rig import DOCS, KAFKA, Rig, await_commits, until
 
 KEYS, ROUND = 20, 10
-MANUAL = (DOCS / "databases.md").read_text()
+MANUAL = (DOCS / "guide/databases.md").read_text()
 
 
 def statement(start):

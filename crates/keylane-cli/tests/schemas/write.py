@@ -62,7 +62,7 @@ def round_trip(name, serializer, deserializer, value):
 
 
 def as_json(value):
-    """The mapping of docs/schemas.md, from the values that fastavro returns."""
+    """The mapping of docs/service/schemas.md, from the values that fastavro returns."""
     match value:
         case dict():
             return {name: as_json(item) for name, item in value.items()}

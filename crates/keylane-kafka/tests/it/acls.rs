@@ -1,5 +1,5 @@
 //! Least privilege: each use works from its first start with exactly the ACLs of
-//! `docs/kafka-operations.md`, and an error names the one that is missing.
+//! `docs/kafka/operations.md`, and an error names the one that is missing.
 //!
 //! `KEYLANE_KAFKA` names a broker with an authorizer, and `KEYLANE_KAFKA_RESTRICTED` its listener for
 //! users. `cargo xtask ci --only kafka` starts one.
@@ -277,7 +277,8 @@ fn creating_a_topic_needs_create_on_it() {
     assert!(producer.create_topic(&topic, 1).unwrap());
 }
 
-/// The requests of a service with a state topic, with the ACLs of `docs/state-topic.md`.
+/// The requests of a service with a state topic, with the ACLs of
+/// `docs/service/control-and-the-state-topic.md`.
 #[test]
 fn a_member_can_use_its_state_topic() {
     for_each(&[true, false], |user, may_describe| {

@@ -1,6 +1,6 @@
 //! Runs identical scenarios through Java's orderly consumer and Keylane, on a real broker.
 //! Deliveries, their order and committed offsets must match, except as
-//! `docs/from-orderly-listener.md` and `docs/rocketmq-differences.md` list.
+//! `docs/rocketmq/from-java.md` lists.
 //!
 //! Scenarios on `Pair::deep` run only with `KEYLANE_DEEP=1`.
 

@@ -1,5 +1,5 @@
 //! Tests the properties that the official clients write for an ordered send, as
-//! `docs/start-rocketmq.md` lists them.
+//! `docs/guide/rocketmq.md` lists them.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -194,7 +194,8 @@ impl Real {
         Config::new([self.server.clone()], group).access(access())
     }
 
-    /// Creates a group, which a proxy does not do by itself; see docs/rocketmq-wire.md.
+    /// Creates a group, which a proxy does not do by itself; see
+    /// docs/contributing/rocketmq-protocol-notes.md.
     fn create_group(&self, name: &str) {
         self.configure_group(&serde_json::json!({"groupName": name}));
     }

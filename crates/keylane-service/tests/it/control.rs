@@ -182,7 +182,7 @@ fn every_kind_of_problem_has_a_remedy_and_an_alert_or_a_reason_for_none() {
         std::fs::read_to_string(format!("{}/../../docs/{name}", env!("CARGO_MANIFEST_DIR")))
             .unwrap()
     };
-    let (runbook, alerts) = (read("runbook.md"), read("prometheus/alerts.yml"));
+    let (runbook, alerts) = (read("service/runbook.md"), read("prometheus/alerts.yml"));
     let (_, page) = runbook.split_once("\n## Problems\n").expect("the runbook lists the problems");
     let code = read("../crates/keylane/src/health.rs");
     let of_engine = code.split_once("fn is_error").unwrap().1.split_once('}').unwrap().0;
@@ -217,5 +217,5 @@ fn every_kind_of_problem_has_a_remedy_and_an_alert_or_a_reason_for_none() {
             assert!(is_selected || !rule.contains("keylane_problems"), "{alert} leaves out {kind}");
         }
     }
-    assert!(kinds.is_empty(), "add these to docs/runbook.md: {kinds:?}");
+    assert!(kinds.is_empty(), "add these to docs/service/runbook.md: {kinds:?}");
 }

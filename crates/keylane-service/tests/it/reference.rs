@@ -143,8 +143,8 @@ fn every_option_of_an_adaptor_has_a_setting() {
                 missing.push(format!(
                     "{method} has no setting: add {setting} to its table in \
                      crates/keylane-service/src/{file}, pass it to the builder there, and list it \
-                     in docs/settings.md. If its setting has another name, or it takes code, add \
-                     it to RENAMED in {}.",
+                     in docs/reference/settings.md. If its setting has another name, or it \
+                     takes code, add it to RENAMED in {}.",
                     file!(),
                 ));
             }
@@ -156,7 +156,7 @@ fn every_option_of_an_adaptor_has_a_setting() {
 
 #[test]
 fn the_manual_lists_every_setting_and_no_other() {
-    let page = std::fs::read_to_string(root().join("docs/settings.md")).unwrap();
+    let page = std::fs::read_to_string(root().join("docs/reference/settings.md")).unwrap();
     // The sections from here on list the forwarder's own settings, and options that take code.
     let (page, _) = page.split_once("\n## The forwarder\n").unwrap();
     let first_cells = page.lines().filter_map(|line| line.strip_prefix("| ")?.split(" |").next());
@@ -176,9 +176,9 @@ fn the_manual_lists_every_setting_and_no_other() {
     let unlisted: Vec<_> = known.iter().filter(|name| !is_listed(name)).collect();
     assert!(
         unlisted.is_empty(),
-        "add these to a table's first column in docs/settings.md: {unlisted:?}"
+        "add these to a table's first column in docs/reference/settings.md: {unlisted:?}"
     );
     let unknown: Vec<_> =
         listed.iter().filter(|name| is_built(name) && !known.contains(**name)).collect();
-    assert!(unknown.is_empty(), "docs/settings.md lists what is no setting: {unknown:?}");
+    assert!(unknown.is_empty(), "docs/reference/settings.md lists what is no setting: {unknown:?}");
 }

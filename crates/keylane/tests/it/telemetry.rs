@@ -127,7 +127,7 @@ fn each_series_is_in_the_operators_manual_and_no_other() {
         let parts = ["_bucket", "_sum", "_count"];
         parts.iter().find_map(|part| name.strip_suffix(part)).unwrap_or(name).to_owned()
     });
-    let manual = include_str!("../../../../docs/operations.md");
+    let manual = include_str!("../../../../docs/reference/metrics.md");
     let (_, numbers) = manual.split_once("## Metrics").unwrap();
     let (table, _) = numbers.split_once("## Prometheus").unwrap();
     let documented = table.split('`').filter(|word| word.starts_with("keylane_"));

@@ -35,7 +35,7 @@ impl Python {
     }
 
     fn start_guide(&self, shell: &Shell) -> Process {
-        let guide = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/forwarder.md");
+        let guide = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/service/forwarder.md");
         let guide = std::fs::read_to_string(guide).unwrap();
         let (script, _) = guide.split_once("```python\n").unwrap().1.split_once("```").unwrap();
         // The server takes over the listener instead of binding the guide's port.
@@ -199,7 +199,7 @@ fn the_guides_receiver_applies_a_mirrors_messages_and_ignores_a_redrive() {
 #[test]
 fn the_manuals_offset_recipe_applies_each_update_once() {
     let Some(python) = Python::find() else { return };
-    let page = include_str!("../../../../../docs/databases.md");
+    let page = include_str!("../../../../../docs/guide/databases.md");
     let statements = page[page.find("CREATE TABLE balances").unwrap()..].split(';').take(2);
     // Account `a` is in two queues, and finishes out of order with `b`. Then everything is
     // redelivered.

@@ -1,4 +1,4 @@
-//! A running eager group changes its protocol, in the two ways that `docs/kafka-operations.md`
+//! A running eager group changes its protocol, in the two ways that `docs/kafka/operations.md`
 //! describes.
 
 use std::collections::BTreeSet;

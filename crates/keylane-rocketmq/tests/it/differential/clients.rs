@@ -116,7 +116,7 @@ fn keylane(
         }
     });
     // A circuit breaker and a budget both delay dead letters, so use them if the guide does.
-    let guide = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/from-orderly-listener.md");
+    let guide = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/rocketmq/from-java.md");
     let guide = std::fs::read_to_string(guide).unwrap();
     let recipe = guide.lines().find(|line| line.starts_with("| `maxReconsumeTimes`")).unwrap();
     let mut builder = Consumer::builder(RocketMqSource::new(config).unwrap());

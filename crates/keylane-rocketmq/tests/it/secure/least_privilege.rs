@@ -1,4 +1,4 @@
-//! A new group, with the default options and exactly the permissions of `docs/rocketmq-login.md`.
+//! A new group, with the default options and exactly the permissions of `docs/rocketmq/logins.md`.
 
 use std::time::Duration;
 
@@ -152,7 +152,8 @@ fn dead_letters_in_an_ordinary_topic_are_stored_and_redriven() {
     dead_letters_are_redriven(&real, access, sink.unwrap(), &dead);
 }
 
-/// The requests of a service with a state topic, with the permissions of `docs/state-topic.md`.
+/// The requests of a service with a state topic, with the permissions of
+/// `docs/service/control-and-the-state-topic.md`.
 #[test]
 fn a_member_can_use_its_state_topic() {
     let Some(real) = secure("a_member_can_use_its_state_topic", 1) else { return };

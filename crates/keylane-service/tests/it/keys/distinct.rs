@@ -1,4 +1,5 @@
-//! Different entities get different identities, except in the cases that `docs/schemas.md` lists.
+//! Different entities get different identities, except in the cases that `docs/service/schemas.md`
+//! lists.
 
 use std::collections::HashMap;
 use std::time::Duration;

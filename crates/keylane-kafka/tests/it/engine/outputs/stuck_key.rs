@@ -75,7 +75,7 @@ fn a_failing_key_delays_no_other_output_and_a_restart_repeats_nothing() {
     assert_eq!(*finished.lock(), Vec::from_iter((0..50_000).step_by(10)));
 }
 
-/// Follows the steps of `docs/upgrading.md`.
+/// Follows the steps of `docs/reference/upgrading.md`.
 #[test]
 fn a_rolling_upgrade_and_a_rollback_store_each_output_once() {
     let Some(program) = std::env::var_os("KEYLANE_KAFKA_RELEASED_MEMBER") else {
