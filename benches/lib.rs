@@ -82,6 +82,7 @@ fn blocks(keys: u64) -> Vec<Bytes> {
     std::iter::from_fn(&mut block).collect()
 }
 
+#[inline(always)] // A call would add 19 instructions to each counted message.
 fn make(blocks: &[Bytes], queue: QueueId, offset: Offset) -> Message {
     let place = usize::try_from(offset.get()).unwrap_or_default();
     // Start each queue at a different block.

@@ -256,7 +256,7 @@ impl Tag {
 
     /// Returns the name that the lane would have without `order_by`. Rules and operators select
     /// messages by this name.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn own_name<'a>(
         &'a self,
         message: &'a Message,
