@@ -426,7 +426,7 @@ impl Queue {
     /// within the `grace` period.
     fn end_epoch(&mut self, phase: Phase, grace: Duration, cx: &mut StepContext<'_>) -> Drain {
         self.drop_suspended();
-        if phase != Phase::Fenced {
+        if phase.counts_results() {
             self.keep_census(cx.shards, cx.config);
         }
         self.ended_at_barrier =

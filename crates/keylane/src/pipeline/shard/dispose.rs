@@ -15,7 +15,6 @@ use super::verdict::Scope;
 use super::{Shard, ShardSettings, Verdict};
 use crate::observer::Event;
 use crate::pipeline::shared::effects::Effects;
-use crate::pipeline::shared::epoch::Phase;
 use crate::pipeline::shared::failure::{Exhaustion, Input, Limits};
 use crate::report::ShownKey;
 use crate::time::LONGEST;
@@ -166,8 +165,8 @@ impl Shard {
         self.stats.panicked(panicked);
         let (attempts, shard) = (held.attempts(), self.settings.index);
         let delay = retry.and_then(Retry::delay);
-        let is_open = held.epoch.phase() == Phase::Open;
-        let again_in = delay.filter(|_| is_open && !self.draining);
+        let is_kept = held.epoch.phase().keeps_unfinished();
+        let again_in = delay.filter(|_| is_kept && !self.draining);
         let (queue, offset, key) = self.name(&held);
         out.events.push(Event::Failed {
             queue,
@@ -181,7 +180,7 @@ impl Shard {
         });
         match delay {
             Some(delay) => self.retry(held, Some(Reason::Backoff.until(now + delay)), now, out),
-            None if is_open => {
+            None if is_kept => {
                 self.exhaust(held, Failure { error, requested_delay, panicked }, now, out)
             }
             None => {}
@@ -243,7 +242,7 @@ impl Shard {
             Disposition::Stop(reason) => {
                 let (queue, offset, key) = self.name(&held);
                 out.stop = Some(format!("{queue} offset {offset}, key {key}: {reason}"));
-                if phase == Phase::Open {
+                if phase.keeps_unfinished() {
                     self.lanes.requeue(held, Some(Wait::Stop));
                 }
             }

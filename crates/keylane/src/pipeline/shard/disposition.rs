@@ -54,7 +54,7 @@ pub(super) fn decide(fate: Fate, phase: Phase, is_draining: bool, policy: Policy
     match fate {
         Fate::Stop(reason) => Disposition::Stop(reason),
         Fate::LetterRefused(reason) => match policy.refused {
-            Refused::Skip if phase == Phase::Fenced => Disposition::Drop,
+            Refused::Skip if !phase.counts_results() => Disposition::Drop,
             Refused::Skip => Disposition::Skip(reason),
             Refused::Stop => Disposition::Stop(reason),
             Refused::Hold => becomes(Fate::Retry(Some(Wait::Refused))),
@@ -62,7 +62,7 @@ pub(super) fn decide(fate: Fate, phase: Phase, is_draining: bool, policy: Policy
         Fate::DeadLetter(reason) if !policy.has_sink => {
             Disposition::Fail(format!("{reason}, but there is no dead-letter sink").into())
         }
-        _ if phase != Phase::Open => Disposition::Drop,
+        _ if !phase.keeps_unfinished() => Disposition::Drop,
         Fate::Retry(_) if is_draining => Disposition::Discard,
         Fate::Retry(wait) => Disposition::Requeue(wait),
         Fate::Cancelled => Disposition::Requeue(None),

@@ -20,7 +20,7 @@ use crate::outcome::TicketId;
 use crate::pipeline::in_memory;
 use crate::pipeline::shared::chunk::Tag;
 use crate::pipeline::shared::effects::LetterId;
-use crate::pipeline::shared::epoch::{Epoch, Phase};
+use crate::pipeline::shared::epoch::Epoch;
 
 /// A shard's work that has started and is not settled yet.
 #[derive(Debug, Default)]
@@ -166,7 +166,7 @@ impl InFlight {
     pub(super) fn start_remainder(&mut self, held: Held, of: u64, lanes: &mut Lanes, now: Instant) {
         let cut = self.cut.get_mut(&of).expect("its call is being cut");
         let mut call = Call::default();
-        if cut.original.abort.is_set() && held.epoch.phase() == Phase::Fenced {
+        if cut.original.abort.is_set() && !held.epoch.phase().counts_results() {
             call.abort.set(); // The new call has no waker to wake yet.
         }
         call.push_held(held);

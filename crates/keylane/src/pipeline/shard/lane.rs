@@ -20,7 +20,6 @@ use super::keys::{KeyRef, KeyTable, LaneRef};
 use super::waiting::{Reading, SpillPlan, Waiting};
 use crate::pipeline::flow::rules::{Rules, Ruling};
 use crate::pipeline::shared::chunk::LaneName;
-use crate::pipeline::shared::epoch::Phase;
 use crate::pipeline::shared::tenant::Tenancy;
 
 mod crashes;
@@ -462,7 +461,7 @@ impl Lanes {
             self.make_ready(at);
         } else if lane.rest.has_tail() {
             lane.enter(LaneState::Loading);
-        } else if lane.kept.first().is_none_or(|held| held.epoch.phase() != Phase::Open) {
+        } else if lane.kept.first().is_none_or(|held| !held.epoch.phase().keeps_unfinished()) {
             self.remove(at);
         } else {
             lane.enter(LaneState::Idle);

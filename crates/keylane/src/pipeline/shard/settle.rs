@@ -20,7 +20,7 @@ use crate::outcome::TicketId;
 use crate::pipeline::flow::tenants::Ended;
 use crate::pipeline::shared::chunk::Tag;
 use crate::pipeline::shared::effects::{Effects, LetterId};
-use crate::pipeline::shared::epoch::{Epoch, Phase};
+use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::failure::Input;
 use crate::pipeline::shared::page::{Finished, Page};
 
@@ -37,7 +37,7 @@ struct Tally<'a> {
 
 impl<'a> Tally<'a> {
     fn new(epoch: &'a Epoch, page: &'a Page) -> Self {
-        let bits = (epoch.phase() != Phase::Fenced).then(Finished::default);
+        let bits = epoch.phase().counts_results().then(Finished::default);
         Self { epoch, page, bits, messages: 0, bytes: 0 }
     }
 
@@ -222,7 +222,8 @@ impl Shard {
         }
         // Returned messages are older than all waiting messages. Push the returned messages to the
         // front in reverse, so that they keep their order.
-        for held in returned.into_iter().rev().filter(|held| held.epoch.phase() == Phase::Open) {
+        for held in returned.into_iter().rev().filter(|held| held.epoch.phase().keeps_unfinished())
+        {
             self.give_back(held);
         }
     }
@@ -250,7 +251,7 @@ impl Shard {
             }
             Verdict::Deferred(ticket) => self.defer(ticket, held, now, out),
             // In a fenced epoch, `finish_one` only counts the result as stale.
-            Verdict::Keep | Verdict::Commit if phase == Phase::Fenced => {
+            Verdict::Keep | Verdict::Commit if !phase.counts_results() => {
                 self.finish_one(&held, out)
             }
             // A revocation waits for the running call, so the messages that it commits still count.
@@ -267,7 +268,7 @@ impl Shard {
                 self.resolve(held, verdict, now, out);
             }
             // The epoch has ended. The message stays unfinished, and a later epoch redelivers it.
-            _ if phase != Phase::Open => {}
+            _ if !phase.keeps_unfinished() => {}
             Verdict::Suspended { error, delay } => {
                 self.stats.failed += call.len() as u64;
                 held.tag.apply(Input::Suspended(error));
@@ -293,7 +294,7 @@ impl Shard {
     }
 
     fn defer(&mut self, ticket: TicketId, held: Held, now: Instant, out: &mut Effects) {
-        if held.epoch.phase() == Phase::Open {
+        if held.epoch.phase().keeps_unfinished() {
             self.lanes.block_until_settled(&held);
         }
         let tenant = held.tag.tenant().cloned();
@@ -357,7 +358,7 @@ impl Shard {
             if let Err(error) = result {
                 // The later dead letters of the group are sent again after this dead letter, even
                 // if the sink has already stored them.
-                for (later, ..) in window.rev().filter(|it| it.0.epoch.phase() == Phase::Open) {
+                for (later, ..) in window.rev().filter(|it| it.0.epoch.phase().keeps_unfinished()) {
                     self.give_back(later);
                 }
                 return self.letter_failed(held, (letter, error), now, out);

@@ -16,7 +16,7 @@ use crate::permanent::is_permanent;
 use crate::pipeline::flow::admission::RETRY_AFTER_MAX;
 use crate::pipeline::flow::cancel::CancelReason;
 use crate::pipeline::shared::chunk::{LaneId, LaneName, Tag};
-use crate::pipeline::shared::epoch::{Epoch, Phase};
+use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::gate::Gate;
 use crate::text::{capped, error_chain};
 
@@ -181,7 +181,7 @@ impl Verdict {
         if !finishes || !epoch.reported_losses.contains(offset) {
             return self;
         }
-        if epoch.phase() == Phase::Fenced {
+        if !epoch.phase().counts_results() {
             return Self::Stale;
         }
         let error = "the result came after the listener had seen that the queue was lost";

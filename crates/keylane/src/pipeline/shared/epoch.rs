@@ -105,17 +105,58 @@ struct FinishedCounters {
 }
 
 /// The phase of an epoch. It only advances, in the order of the variants.
+///
+/// | phase | `starts_calls` | `keeps_unfinished` | `counts_results` |
+/// | --- | --- | --- | --- |
+/// | `Open` | yes | yes | yes |
+/// | `Expired` | no | no | yes |
+/// | `Closing` | no | no | yes |
+/// | `Fenced` | no | no | no |
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub(crate) enum Phase {
-    /// Calls may start.
     Open = 0,
-    /// The queue's lock or lease expired before it was renewed. No call may start.
+    /// The queue's lock or lease expired before it was renewed. This is not final: if the broker
+    /// proves that the lease was continuous, the epoch moves on to `Closing`, and its results are
+    /// committed. Otherwise it is fenced.
     Expired = 1,
-    /// No call may start. Running calls are awaited, and their results can still be committed.
+    /// Running calls are awaited, and their results can still be committed.
     Closing = 2,
-    /// No call may start, and the results of running calls are discarded.
+    /// Nothing that finishes from now on is committed.
     Fenced = 3,
+}
+
+impl Phase {
+    /// Returns whether a call may start, provided that the lease is valid.
+    pub(crate) fn starts_calls(self) -> bool {
+        match self {
+            Self::Open => true,
+            Self::Expired | Self::Closing | Self::Fenced => false,
+        }
+    }
+
+    /// Returns whether the shards keep the epoch's unfinished messages, to run or retry them.
+    /// Otherwise they drop these messages, and a later epoch redelivers them.
+    pub(crate) fn keeps_unfinished(self) -> bool {
+        match self {
+            Self::Open => true,
+            Self::Expired | Self::Closing | Self::Fenced => false,
+        }
+    }
+
+    /// Returns whether a running call's result finishes its messages, so that a commit can pass
+    /// them. Otherwise the result is stale, and the call may be aborted.
+    pub(crate) fn counts_results(self) -> bool {
+        match self {
+            Self::Open | Self::Expired | Self::Closing => true,
+            Self::Fenced => false,
+        }
+    }
+
+    /// Returns whether the lock or lease has expired, and the epoch is neither resumed nor fenced.
+    pub(crate) fn is_expired(self) -> bool {
+        self == Self::Expired
+    }
 }
 
 impl Epoch {
@@ -169,10 +210,10 @@ impl Epoch {
 
     /// Returns whether a call may start now. Must be called under the shard's mutex.
     ///
-    /// An expired lease ends the epoch permanently. A shard may have skipped messages because of
-    /// the expiry, and a late renewal must not let later messages overtake the skipped messages.
+    /// After its lease has expired, the epoch never starts another call. A shard may have skipped
+    /// messages because of the expiry, and a late renewal must not let later messages overtake them.
     pub(crate) fn admits(&self, now: Instant) -> bool {
-        if self.phase() != Phase::Open {
+        if !self.phase().starts_calls() {
             return false;
         }
         match self.lease.get() {

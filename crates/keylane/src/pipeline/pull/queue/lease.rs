@@ -71,7 +71,7 @@ impl Queue {
     /// Ends the epoch if its lease has expired, or a shard has found it expired.
     pub(super) fn check_lease(&mut self, cx: &mut StepContext<'_>) {
         let (Some(until), State::Reading(reading)) = (self.lease, &self.state) else { return };
-        if cx.now >= until || reading.epoch.phase() == Phase::Expired {
+        if cx.now >= until || reading.epoch.phase().is_expired() {
             if self.revocation.is_some() {
                 return self.begin_closing(cx);
             }

@@ -10,7 +10,6 @@ use keylane_source::{LockReply, LockTag, SourceError};
 use super::{Queue, State, WaitsFor};
 use crate::observer::Event;
 use crate::pipeline::pull::context::StepContext;
-use crate::pipeline::shared::epoch::Phase;
 
 /// A lock is requested again this long after a refusal or a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -223,7 +222,7 @@ impl Queue {
     /// Treats an expired lock as lost. Returns whether the lock is due for renewal.
     pub(super) fn check_lock(&mut self, cx: &mut StepContext<'_>) -> bool {
         let Some(Wanted { held_until, request_at }) = self.lock.wanted else { return false };
-        let expired = |reading: &super::Reading| reading.epoch.phase() == Phase::Expired;
+        let expired = |reading: &super::Reading| reading.epoch.phase().is_expired();
         if held_until.is_some_and(|until| cx.now >= until) || self.reading().is_some_and(expired) {
             self.lock_lost(cx);
             return false;

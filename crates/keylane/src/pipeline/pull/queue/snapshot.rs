@@ -13,7 +13,6 @@ use crate::pipeline::execute::shards::Shards;
 use crate::pipeline::pull::commit::{Ahead, Choice, Commits, Redelivered, Snapshot};
 use crate::pipeline::pull::context::StepContext;
 use crate::pipeline::shard::Census;
-use crate::pipeline::shared::epoch::Phase;
 
 /// The number of waiting messages per key that a scan for unfinished keys records. This applies if
 /// the scan's result is used immediately.
@@ -138,6 +137,6 @@ impl Reading {
     fn take_census(&self, shards: &Shards, depth: usize) -> Option<Census> {
         let mut census = Census::default();
         shards.iter().for_each(|cell| cell.shard.lock().census(&self.epoch, depth, &mut census));
-        (self.epoch.phase() == Phase::Open).then_some(census)
+        self.epoch.phase().keeps_unfinished().then_some(census)
     }
 }
