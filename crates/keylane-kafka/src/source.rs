@@ -26,67 +26,39 @@ use crate::signal::Signal;
 use crate::token::Tokens;
 use crate::transactions;
 
-mod backfill;
-mod begins;
-mod broker_session;
-mod buffer;
-mod catalog;
-mod clients;
 mod close;
-mod commit_pace;
-mod commits;
-mod continuity;
-mod coverage;
-mod deletions;
-mod fetching;
-mod first_lookups;
+mod cluster;
+mod commit;
+mod fetch;
 mod group;
-mod growth;
-mod history;
-mod leader_epochs;
-mod leaders;
-mod lease;
-mod membership;
-mod outputs;
+mod offsets;
 mod queues;
-mod racks;
-mod reach;
-mod reading;
-mod rebootstrap;
-mod reconciliation;
-mod recreation;
-mod replacement;
 mod requests;
-mod resets;
-mod round_trips;
-mod seeks;
-mod stalls;
-mod start;
 
-use backfill::PartitionScan;
-use begins::Begins;
-use broker_session::BrokerSession;
-use catalog::Catalog;
-use clients::Clients;
-use commit_pace::CommitPace;
-use commits::Pending;
-use coverage::Coverage;
-use deletions::Deletions;
-use fetching::Fetching;
-use first_lookups::FirstLookups;
+use cluster::catalog::Catalog;
+use cluster::clients::Clients;
+use cluster::deletions::Deletions;
+use cluster::leaders::Leaders;
+use cluster::reach::Reachability;
+use cluster::recreation::Recreations;
+use cluster::replacement::Replacement;
+use commit::commit_pace::CommitPace;
+use commit::commits::Pending;
+use commit::outputs::Outgoing;
+use fetch::fetching::Fetching;
+use fetch::round_trips::RoundTrips;
 use group::Revoke;
-use leaders::Leaders;
-use membership::Membership;
-use outputs::Outgoing;
+use group::broker_session::BrokerSession;
+use group::coverage::Coverage;
+use group::membership::Membership;
+use group::racks::RackRefresh;
+use offsets::backfill::PartitionScan;
+use offsets::begins::Begins;
+use offsets::first_lookups::FirstLookups;
+use offsets::resets::Range;
+use offsets::start::Starts;
 use queues::{Epoch, Phase, Queues};
-use racks::RackRefresh;
-use reach::Reachability;
-use recreation::Recreations;
-use replacement::Replacement;
 use requests::Request;
-use resets::Range;
-use round_trips::RoundTrips;
-use start::Starts;
 
 /// The maximum number of librdkafka events that one round handles before it reads messages.
 const EVENTS_PER_ROUND: usize = 1_000;
@@ -261,7 +233,7 @@ impl KafkaSource {
             runs: Vec::new(),
         };
         source.warn_of_short_poll_interval();
-        clients::check_subscription(&source.options.topics).map(|()| source)
+        cluster::clients::check_subscription(&source.options.topics).map(|()| source)
     }
 
     /// Does all work that is due, without blocking.
@@ -315,7 +287,7 @@ impl KafkaSource {
                 Event::TokenWanted => self.client.refresh_token(),
                 Event::Log { level, facility, text } => {
                     self.detect_recreation(&text);
-                    growth::warn(&facility, &text);
+                    cluster::growth::warn(&facility, &text);
                     self.coverage.on_log(&facility, &text);
                     if self.options.new_protocol {
                         self.membership.expire_heartbeat(self.options.socket_timeout, now);
@@ -384,7 +356,8 @@ impl KafkaSource {
     fn next_timer(&self) -> Option<Instant> {
         let revoke = self.revoke.as_ref().map(|revoke| revoke.deadline);
         let ask = self.reach.due(Instant::now());
-        let replace = self.replacement.is_active().then(|| Instant::now() + clients::CHECK_EVERY);
+        let replace =
+            self.replacement.is_active().then(|| Instant::now() + cluster::clients::CHECK_EVERY);
         [
             revoke,
             self.retry_at,
@@ -522,7 +495,8 @@ impl Source for KafkaSource {
     }
 
     fn metadata_max(&self) -> usize {
-        let reserved = if self.options.commit_topic_ids { recreation::ID_SUFFIX_LEN } else { 0 };
+        let reserved =
+            if self.options.commit_topic_ids { cluster::recreation::ID_SUFFIX_LEN } else { 0 };
         self.metadata_max.saturating_sub(reserved)
     }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use keylane_source::{SourceError, SourceEvent};
 
 use super::KafkaSource;
-use super::outputs::Outgoing;
+use super::commit::outputs::Outgoing;
 
 /// The maximum part of the close timeout that is reserved for leaving the group.
 const LEAVE_MAX: Duration = Duration::from_secs(1);

@@ -22,6 +22,14 @@ use crate::acl;
 use crate::config::Options;
 use crate::native::{Code, Partition};
 
+pub(super) mod broker_session;
+mod continuity;
+pub(super) mod coverage;
+mod lease;
+pub(super) mod membership;
+pub(super) mod racks;
+mod reconciliation;
+
 /// Added to the revoke time that the engine requests, so that the engine's timeout expires first.
 pub(super) const REVOKE_MARGIN: Duration = Duration::from_secs(1);
 

@@ -13,11 +13,11 @@ use std::collections::{HashMap, VecDeque};
 
 use keylane_source::{FetchLimits, Message, Position, QueueId, ResetCause, SeekTo, Watermark};
 
-use super::buffer::Buffer;
-use super::fetching::Slot;
-use super::history::History;
-use super::leader_epochs::LeaderEpochs;
-use super::stalls::Progress;
+use super::fetch::buffer::Buffer;
+use super::fetch::fetching::Slot;
+use super::fetch::stalls::Progress;
+use super::offsets::history::History;
+use super::offsets::leader_epochs::LeaderEpochs;
 
 /// The minimum uncompressed size of a block. Smaller blocks compress badly.
 const BLOCK_MIN: usize = 8 << 10;

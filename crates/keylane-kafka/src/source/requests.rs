@@ -7,15 +7,15 @@ use keylane_source::{
     Committed, EndOffset, Fetch, Position, QueueId, SeekTo, SourceError, SourceEvent, Watermark,
 };
 
-use super::broker_session::BrokerSession;
-use super::catalog::Listing;
-use super::commits::Pending;
-use super::history::History;
+use super::cluster::catalog::Listing;
+use super::cluster::reach;
+use super::cluster::recreation::split_topic_id;
+use super::commit::commits::Pending;
+use super::group::broker_session::BrokerSession;
+use super::offsets::history::History;
+use super::offsets::resets::Range;
+use super::offsets::start::Start;
 use super::queues::{Epoch, Phase};
-use super::reach;
-use super::recreation::split_topic_id;
-use super::resets::Range;
-use super::start::Start;
 use super::{KafkaSource, Topics};
 use crate::acl;
 use crate::native::{Code, Event, Partition, Reply, Tag, Topic};
@@ -49,9 +49,9 @@ pub(super) enum Request {
     Ranges(Vec<Range>),
     /// A listing of the topics that exist when the source starts.
     Catalog,
-    /// A listing of the subscribed partitions, for a [backfill](super::backfill).
+    /// A listing of the subscribed partitions, for a [backfill](super::offsets::backfill).
     PartitionScan,
-    /// A listing that refreshes the metadata of a [member with a rack](super::racks).
+    /// A listing that refreshes the metadata of a [member with a rack](super::group::racks).
     RackRefresh,
 }
 

@@ -1,0 +1,254 @@
+//! Detects partitions that make no progress.
+//!
+//! librdkafka retries most fetch failures silently, so a quiet partition may be idle or stalled.
+//! The source looks up the end offset at the partition's leader: the partition is healthy if it has
+//! been read to that offset. A paused partition is probed too, so that its reported lag includes
+//! newly produced messages. Time is counted in ticks, so a freeze of this process is not reported
+//! as a broker's stall.
+
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+
+use keylane_source::{Position, QueueId, SourceError, SourceEvent};
+
+use crate::native::Code;
+use crate::signal::FullResponses;
+use crate::source::KafkaSource;
+use crate::source::queues::Phase;
+use crate::source::requests::Request;
+
+const TICK: Duration = Duration::from_secs(1);
+/// Ticks between two probes of a quiet partition.
+const PROBE_EVERY: u64 = 3;
+/// A partition counts as stalled after this many ticks without progress. An unanswered probe is
+/// also repeated after this many ticks.
+pub(crate) const STALLED_AFTER: u64 = 10;
+/// The suffix of a stall's description while a broker throttles this client.
+const QUOTA: &str = "; a quota throttles this client, and a broker sends no batch that exceeds \
+                     about ten seconds of it: raise the client's consumer_byte_rate";
+
+/// The progress of one partition. A state machine without clock or I/O.
+#[derive(Debug, Default)]
+pub(crate) struct Progress {
+    position: Option<Position>,
+    /// Ticks since the partition was last known to be healthy.
+    quiet: u64,
+    /// The value of `quiet` at the last probe.
+    probed_at: u64,
+    is_probing: bool,
+    /// The last fetch error. It is the root cause, so it is reported in preference to
+    /// `probe_error`.
+    fetch_error: Option<String>,
+    probe_error: Option<String>,
+    reported: Option<String>,
+    /// Ticks that the partition has waited for the engine since its end was last probed.
+    paused: u64,
+}
+
+impl Progress {
+    pub(crate) fn on_fetch_error(&mut self, text: &str) {
+        self.fetch_error = Some(text.to_owned());
+    }
+
+    /// Records the result of a probe: whether the partition has been read to its end.
+    pub(crate) fn on_probe(&mut self, is_at_end: Result<bool, String>) {
+        self.is_probing = false;
+        self.probe_error = Some(match is_at_end {
+            Ok(true) => return self.set_healthy(self.position),
+            Ok(false) => "timed out waiting for messages that the broker has".to_owned(),
+            Err(error) => error,
+        });
+    }
+
+    fn set_healthy(&mut self, position: Option<Position>) {
+        let (reported, paused) = (self.reported.take(), self.paused);
+        *self = Self { position, reported, paused, ..Self::default() };
+    }
+
+    /// Counts a tick, and returns whether to send a probe.
+    fn tick(&mut self, wants_messages: bool, position: Option<Position>) -> bool {
+        if !wants_messages {
+            return self.tick_paused(position);
+        }
+        if position != self.position {
+            self.set_healthy(position);
+            return false;
+        }
+        self.quiet += 1;
+        let interval = if self.is_probing { STALLED_AFTER } else { PROBE_EVERY };
+        let is_due = self.quiet >= self.probed_at + interval;
+        if is_due {
+            (self.probed_at, self.is_probing) = (self.quiet, true);
+        }
+        is_due
+    }
+
+    /// Counts a tick for a partition that waits for the engine. Such a partition is healthy, and is
+    /// probed only to update its end offset. Returns whether to send a probe.
+    fn tick_paused(&mut self, position: Option<Position>) -> bool {
+        let (ticks, is_probing) = (self.paused + 1, self.is_probing);
+        let is_due = ticks >= if is_probing { STALLED_AFTER } else { PROBE_EVERY };
+        self.set_healthy(position);
+        (self.paused, self.is_probing) = (if is_due { 0 } else { ticks }, is_due || is_probing);
+        is_due
+    }
+
+    /// Updates `reported`, and returns whether it has changed.
+    fn update_report(&mut self, stalled_after: u64) -> bool {
+        let cause = self.fetch_error.as_deref().or(self.probe_error.as_deref());
+        let cause = (self.quiet >= stalled_after).then(|| cause.unwrap_or("requests timed out"));
+        let has_changed = cause != self.reported.as_deref();
+        self.reported = cause.map(str::to_owned);
+        has_changed
+    }
+}
+
+impl KafkaSource {
+    /// Once per tick: retries failed fetches, probes quiet partitions and reports changes.
+    pub(crate) fn check_progress(&mut self, now: Instant) {
+        if now < self.next_tick {
+            return;
+        }
+        self.next_tick = now + TICK;
+        self.count_membership(TICK);
+        self.retry_fetches();
+        self.warn_of_round_trips(now);
+        self.first_lookups.tick(self.queues.iter().any(|(_, it)| it.phase == Phase::LookingUp));
+        // A probe waits behind the fetch on its connection.
+        let throttle = self.reach.throttle_delay(now);
+        let stalled_after =
+            STALLED_AFTER + 2 * self.options.fetch_wait.as_secs() + throttle.as_secs();
+        let (mut problems, mut probes) = (self.overdue_commits(now), Vec::new());
+        // This problem concerns the whole source, but reporting it that way would mark the consumer
+        // as not ready. So report it for one partition.
+        if let Some(text) = self.describe_unknown_log() {
+            let open = self.queues.iter().filter(|(_, state)| state.phase == Phase::Open);
+            if let Some(first) = open.map(|(queue, _)| queue).min() {
+                problems.entry(first).or_insert(text);
+            }
+        }
+        for (queue, state) in self.queues.iter_mut() {
+            // librdkafka fetches nothing during a revoke. Only a partition that is in fetch
+            // requests can stall.
+            let is_held = self.revoke.is_some() || (state.is_fetching() && !state.slot.is_open());
+            let wants_messages = state.wants_messages() && !is_held;
+            // Do not report a stall for a partition that other partitions have crowded out of the
+            // responses. On a slow connection or machine, that partition's next messages can take
+            // longer than the stall timeout.
+            let is_left_out = wants_messages && state.is_fetching() && state.slot.is_left_out();
+            if !is_left_out && state.progress.tick(wants_messages, state.read) && state.is_open() {
+                probes.push(queue);
+            }
+            if !matches!(state.phase, Phase::Open | Phase::Revoking) {
+                continue; // The engine gets the problem once it has the partition.
+            }
+            let has_changed = state.problem.as_ref() != problems.get(&queue);
+            state.problem = problems.get(&queue).cloned();
+            if state.progress.update_report(stalled_after) || has_changed {
+                let cause = state.progress.reported.as_deref();
+                if cause.is_some() {
+                    self.recreations.on_stall(queue);
+                }
+                let is_throttled = !throttle.is_zero() && state.progress.fetch_error.is_none();
+                let quota = if is_throttled { QUOTA } else { "" };
+                let text =
+                    cause.map(|cause| self.leaders.describe_stall(queue, cause, now) + quota);
+                let problem = text.or_else(|| state.problem.clone()).map(SourceError::retryable);
+                self.pending_events.push_back(SourceEvent::queue_status(queue, problem));
+            }
+        }
+        self.request_ends(probes);
+    }
+
+    fn warn_of_round_trips(&mut self, now: Instant) {
+        let mut full = self.signal.take_full_responses();
+        if !self.reach.throttle_delay(now).is_zero() {
+            full = FullResponses::default(); // The broker's quota is the limit.
+        }
+        let lagging = || {
+            let lagging = self.queues.iter().filter(|(_, state)| state.high > state.read);
+            let by_leader = self.leaders.group(lagging.collect(), |(queue, _)| *queue);
+            by_leader.iter().map(Vec::len).max().unwrap_or(0)
+        };
+        if let Some(warning) = self.round_trips.tick(TICK, full, lagging) {
+            log::warn!("kafka group {}: {warning}", self.options.group);
+        }
+    }
+
+    /// Describes why this member has no partition to read, if the cause is that the committed
+    /// offset lookups for new partitions do not complete.
+    pub(crate) fn describe_first_lookups(&self, now: Instant) -> Option<String> {
+        let has_none = || self.queues.iter().all(|(_, state)| state.phase == Phase::LookingUp);
+        (self.first_lookups.are_failing() && has_none()).then(|| {
+            let cause = self.leaders.describe_coordinator(Code::TIMED_OUT, now);
+            format!("look up the committed offsets of assigned partitions: {cause}")
+        })
+    }
+
+    /// Describes each overdue commit. librdkafka reports no error for such commits. Without a
+    /// coordinator, it holds a commit for up to a session timeout. It retries a transaction
+    /// indefinitely.
+    fn overdue_commits(&mut self, now: Instant) -> HashMap<QueueId, String> {
+        let mut overdue = HashMap::new();
+        self.tags_at_ticks.push_back(self.last_tag);
+        if self.tags_at_ticks.len() as u64 > STALLED_AFTER {
+            let newest = self.tags_at_ticks.pop_front();
+            let old = self.requests.iter().filter(|(tag, _)| Some(**tag) <= newest);
+            let mut queues: Vec<_> = old.flat_map(|(_, request)| request.committing()).collect();
+            if !queues.is_empty() {
+                // Unsent commits wait for the overdue request, so they are overdue too.
+                queues.extend(self.commits.iter().map(|pending| pending.commit.queue));
+            }
+            for queue in queues {
+                let cause = self.leaders.describe_coordinator(Code::TIMED_OUT, now);
+                overdue.insert(queue, format!("commit: {cause}"));
+            }
+        }
+        let Some(outgoing) = &mut self.outgoing else { return overdue };
+        for (queue, text) in
+            outgoing.tick_in_doubt(self.requests.values().flat_map(Request::in_doubt))
+        {
+            // The text of a timed-out lookup already includes the coordinator's error.
+            let error = self.leaders.recent_coordinator_error(now);
+            overdue.insert(queue, if text.contains(&error) { text } else { text + &error });
+        }
+        if let Some((text, queues)) = outgoing.tick() {
+            overdue.extend(queues.into_iter().map(|queue| (queue, text.clone())));
+        }
+        overdue
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs 30 ticks, and returns those at which the report changed.
+    fn changes(progress: &mut Progress, wanted: bool, is_at_end: Option<bool>) -> Vec<u64> {
+        let tick = |_: &u64| {
+            if let (true, Some(is_at_end)) = (progress.tick(wanted, None), is_at_end) {
+                progress.on_probe(Ok(is_at_end));
+            }
+            progress.update_report(STALLED_AFTER)
+        };
+        (1..=30).filter(tick).collect()
+    }
+
+    #[test]
+    fn idle_and_paused_partitions_are_healthy() {
+        assert!(changes(&mut Progress::default(), true, Some(true)).is_empty());
+        assert!(changes(&mut Progress::default(), false, None).is_empty());
+    }
+
+    #[test]
+    fn a_stall_is_reported_once_with_its_root_cause_and_clears() {
+        for probe in [None, Some(false)] {
+            let mut progress = Progress::default();
+            progress.on_fetch_error("corrupt");
+            assert_eq!(changes(&mut progress, true, probe), [10]);
+            assert_eq!(progress.reported.as_deref(), Some("corrupt"));
+            assert_eq!(changes(&mut progress, true, Some(true)), [3]);
+            assert_eq!(progress.reported, None);
+        }
+    }
+}
