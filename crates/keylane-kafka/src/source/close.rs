@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use keylane_source::{SourceError, SourceEvent};
 
 use super::KafkaSource;
-use super::commit::outputs::Outgoing;
+use super::context::context;
 
 /// The maximum part of the close timeout that is reserved for leaving the group.
 const LEAVE_MAX: Duration = Duration::from_secs(1);
@@ -23,22 +23,22 @@ impl KafkaSource {
             return Ok(());
         }
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
-        self.next_nudge = None;
-        self.fetching.suspend();
+        self.group.stop_nudging();
+        self.fetcher.suspend();
         // Send the last commits at once: there may be no time to wait for a request in flight.
-        if self.refused.is_empty() {
-            self.flush_commits(Instant::now());
+        if !self.committer.has_refused() {
+            self.committer.flush_commits(&mut context!(self), &mut self.cluster, Instant::now());
         }
         self.wait_for_commits(deadline - (timeout / 4).min(LEAVE_MAX));
         // From here on, every revoke is acknowledged at once.
         self.closed = true;
-        self.outgoing.iter().for_each(Outgoing::close);
-        self.fail_commits();
+        self.committer.close_outputs();
+        self.committer.fail_commits(&mut context!(self), &mut self.cluster);
         let left = self.leave(deadline);
         // Return only commit results. The engine requested the close, so it needs no events for its
         // open partitions.
-        self.pending_events.retain(|event| matches!(event, SourceEvent::CommitResult { .. }));
-        events.extend(self.pending_events.drain(..));
+        self.outbox.retain_commit_results();
+        events.extend(self.outbox.drain());
         left
     }
 
@@ -49,7 +49,7 @@ impl KafkaSource {
             self.serve_replies(now);
             self.serve_revoke(now);
             self.send_requests(now);
-            if !self.has_pending_commits() || now >= deadline {
+            if !self.committer.has_pending_commits(&self.requests) || now >= deadline {
                 return;
             }
             self.next_tick = deadline; // Progress is no longer checked.
@@ -68,10 +68,10 @@ impl KafkaSource {
         // An event that arrives during the close must find no partition to act on.
         let queues: Vec<_> = self.queues.iter().map(|(queue, _)| queue).collect();
         self.lose(&queues);
-        let unanswered = self.revoke.take();
+        let unanswered = self.group.abandon_revoke();
         self.client.begin_close().map_err(|code| failed(&code))?;
         // Depending on the protocol, the close waits until the pending revoke is acknowledged.
-        if unanswered.is_some() {
+        if unanswered {
             self.client.unassign_while_closing();
         }
         loop {

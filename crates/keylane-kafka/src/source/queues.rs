@@ -13,11 +13,8 @@ use std::collections::{HashMap, VecDeque};
 
 use keylane_source::{FetchLimits, Message, Position, QueueId, ResetCause, SeekTo, Watermark};
 
-use super::fetch::buffer::Buffer;
-use super::fetch::fetching::Slot;
-use super::fetch::stalls::Progress;
-use super::offsets::history::History;
-use super::offsets::leader_epochs::LeaderEpochs;
+use super::fetch::{Buffer, Progress, Slot};
+use super::offsets::{History, LeaderEpochs};
 
 /// The minimum uncompressed size of a block. Smaller blocks compress badly.
 const BLOCK_MIN: usize = 8 << 10;

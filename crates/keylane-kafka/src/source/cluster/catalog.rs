@@ -30,7 +30,7 @@ enum Initial {
 impl Catalog {
     /// Creates the catalog. Set `matches_whole` for KIP-848, where the broker matches a pattern
     /// against the whole topic name. With the classic protocol, librdkafka matches a prefix.
-    pub(crate) fn new(topics: &Topics, matches_whole: bool) -> Self {
+    pub(super) fn new(topics: &Topics, matches_whole: bool) -> Self {
         let Topics::Subscribe(all) = topics else {
             return Self { names: Vec::new(), patterns: Vec::new(), initial: Initial::Unknown };
         };
@@ -55,7 +55,7 @@ impl Catalog {
 
     /// Returns whether the first listing has to be requested now. Only a subscription with a
     /// pattern needs that listing.
-    pub(crate) fn take_first_request(&mut self) -> bool {
+    pub(super) fn take_first_request(&mut self) -> bool {
         let is_due = !self.patterns.is_empty() && matches!(self.initial, Initial::Unknown);
         if is_due {
             self.initial = Initial::Requested;
@@ -64,7 +64,7 @@ impl Catalog {
     }
 
     /// Records the first listing. `None` means that the request failed.
-    pub(crate) fn set_initial(&mut self, listing: Option<Listing>) {
+    pub(super) fn set_initial(&mut self, listing: Option<Listing>) {
         let names = |listing: Listing| listing.into_iter().map(|(name, _)| name).collect();
         self.initial = listing.map(names).map_or(Initial::Unknown, Initial::Known);
     }

@@ -10,7 +10,7 @@ use std::collections::HashMap;
 use crate::native::{Code, Topic};
 
 #[derive(Debug, Default)]
-pub(crate) struct Deletions {
+pub(super) struct Deletions {
     reports: HashMap<String, Reports>,
 }
 
@@ -21,7 +21,7 @@ struct Reports {
 }
 
 impl Deletions {
-    pub(crate) fn on_metadata(&mut self, topics: &[Topic]) {
+    pub(super) fn on_metadata(&mut self, topics: &[Topic]) {
         for topic in topics {
             if topic.partitions == Err(Code::UNKNOWN_TOPIC) {
                 let reports = self.reports.entry(topic.name.clone()).or_default();
@@ -34,21 +34,21 @@ impl Deletions {
 
     /// Records that the coordinator has rejected a commit request with "unknown topic", and that
     /// the request had no other topic.
-    pub(crate) fn on_unknown_topic(&mut self, topic: &str) {
+    pub(super) fn on_unknown_topic(&mut self, topic: &str) {
         self.reports.entry(topic.to_owned()).or_default().by_coordinator = true;
     }
 
     /// Clears the reports for a topic that exists, or may have been created again.
-    pub(crate) fn forget(&mut self, topic: &str) {
+    pub(super) fn forget(&mut self, topic: &str) {
         self.reports.remove(topic);
     }
 
     /// Whether the topic may be deleted, so that its commits need a separate request.
-    pub(crate) fn is_suspected(&self, topic: &str) -> bool {
+    pub(super) fn is_suspected(&self, topic: &str) -> bool {
         self.reports.contains_key(topic)
     }
 
-    pub(crate) fn is_deleted(&self, topic: &str) -> bool {
+    pub(super) fn is_deleted(&self, topic: &str) -> bool {
         let reports = self.reports.get(topic);
         reports.is_some_and(|it| it.by_metadata > u8::from(!it.by_coordinator))
     }

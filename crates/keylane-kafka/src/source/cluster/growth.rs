@@ -1,7 +1,7 @@
 //! Warns when a topic gains partitions, which moves keys between them.
 
 /// Warns if this line of librdkafka's log reports that a topic has gained partitions.
-pub(crate) fn warn(facility: &str, line: &str) {
+pub(crate) fn warn_of_growth(facility: &str, line: &str) {
     if facility == "PARTCNT"
         && let Some((topic, from, to)) = parse(line)
         && (1..to).contains(&from)

@@ -22,7 +22,7 @@ pub(crate) struct Leaders {
 }
 
 impl Leaders {
-    pub(crate) fn update(&mut self, topics: &[Topic]) {
+    pub(super) fn update(&mut self, topics: &[Topic]) {
         for topic in topics {
             self.leaders.extend(topic.leaders.iter().copied());
             self.addresses.extend(topic.brokers.iter().cloned());
@@ -31,7 +31,7 @@ impl Leaders {
 
     /// Attributes an error to the broker that its text names as `host:port/id`. librdkafka may connect
     /// to a broker before the first [`update`](Self::update) lists it.
-    pub(crate) fn on_connection_error(&mut self, text: &str, now: Instant) {
+    pub(super) fn on_connection_error(&mut self, text: &str, now: Instant) {
         if let Some((_, error)) = text.split_once("GroupCoordinator: ") {
             self.coordinator_error = Some((error.to_owned(), now));
         }

@@ -19,7 +19,7 @@ use crate::source::Topics;
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a probe may take. The time that it may wait behind a fetch on the same connection is
 /// added to this.
-pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The maximum number of topics in one probe. Each topic needs its own request.
 const TOPICS_PER_PROBE: usize = 8;
@@ -39,7 +39,7 @@ const THROTTLE_REMEMBERED_FOR: Duration = Duration::from_secs(60);
 
 /// The state of the connections, of the topics, and of the membership.
 #[derive(Debug)]
-pub(crate) struct Reachability {
+pub(super) struct Reachability {
     /// The group's name, which every error includes.
     group: String,
     servers: String,
@@ -90,7 +90,7 @@ pub(crate) struct Reachability {
 }
 
 impl Reachability {
-    pub(crate) fn new(group: &str, servers: &str, topics: &Topics) -> Self {
+    pub(super) fn new(group: &str, servers: &str, topics: &Topics) -> Self {
         let mut wanted: Vec<_> = match topics {
             Topics::Subscribe(names) => names.iter().filter(|n| !n.starts_with('^')).collect(),
             Topics::Assign(partitions) => partitions.iter().map(|(topic, _)| topic).collect(),
@@ -125,7 +125,7 @@ impl Reachability {
 
     /// Adds the assigned topics to the probed topics. The leaders of topics that a pattern has
     /// matched must be known too.
-    pub(crate) fn set_assigned(&mut self, topics: impl Iterator<Item = &'static str>) {
+    pub(super) fn set_assigned(&mut self, topics: impl Iterator<Item = &'static str>) {
         let all: BTreeSet<_> = topics.map(str::to_owned).chain(self.wanted.clone()).collect();
         if all.iter().any(|topic| !self.watched.contains(topic)) {
             self.next_probe_at = None;
@@ -134,7 +134,7 @@ impl Reachability {
     }
 
     /// Returns the topics for the next probe, rotating through all watched topics.
-    pub(crate) fn next_probe_topics(&mut self) -> Vec<String> {
+    pub(super) fn next_probe_topics(&mut self) -> Vec<String> {
         if self.watched.is_empty() {
             return vec![ANY_TOPIC.to_owned()];
         }
@@ -144,18 +144,18 @@ impl Reachability {
     }
 
     /// Returns when the next probe is due, or `None` while one is in flight.
-    pub(crate) fn due(&self, now: Instant) -> Option<Instant> {
+    pub(super) fn due(&self, now: Instant) -> Option<Instant> {
         self.probe_in_flight.is_none().then(|| self.next_probe_at.unwrap_or(now))
     }
 
-    pub(crate) fn on_probe_sent(&mut self, tag: Tag, now: Instant) {
+    pub(super) fn on_probe_sent(&mut self, tag: Tag, now: Instant) {
         (self.probe_in_flight, self.has_throttle_grown) = (Some(tag), false);
         self.next_probe_at = Some(now + PROBE_INTERVAL);
     }
 
     /// Records the response to the probe in flight. Returns `false` if `tag` belongs to another
     /// request.
-    pub(crate) fn on_probe_response(
+    pub(super) fn on_probe_response(
         &mut self,
         tag: Tag,
         result: &Result<Vec<Topic>, String>,
@@ -202,14 +202,14 @@ impl Reachability {
     }
 
     /// Makes the next probe due at once, and includes `topic` in it.
-    pub(crate) fn probe_first(&mut self, topic: &str) {
+    pub(super) fn probe_first(&mut self, topic: &str) {
         if let Some(index) = self.watched.iter().position(|watched| watched == topic) {
             self.watched[..=index].rotate_right(1);
             self.next_probe_at = None;
         }
     }
 
-    pub(crate) fn on_throttle(&mut self, time: Duration, now: Instant) {
+    pub(super) fn on_throttle(&mut self, time: Duration, now: Instant) {
         let known = self.throttle_delay(now) / 2;
         self.has_throttle_grown |= time > known;
         self.throttle = Some((time.max(known), now));
@@ -218,21 +218,21 @@ impl Reachability {
     /// Returns how long a quota can delay a request, which is twice the throttle time. The request
     /// may wait behind a fetch, and the broker mutes the connection both before and after that
     /// fetch.
-    pub(crate) fn throttle_delay(&self, now: Instant) -> Duration {
+    pub(super) fn throttle_delay(&self, now: Instant) -> Duration {
         let recent = self.throttle.filter(|(time, at)| now < *at + *time + THROTTLE_REMEMBERED_FOR);
         recent.map_or(Duration::ZERO, |(time, _)| time * 2)
     }
 
     /// Abandons the probe in flight after a client replacement. `failure` is reported until the new
     /// client has joined.
-    pub(crate) fn on_replaced(&mut self, failure: Option<String>) {
+    pub(super) fn on_replaced(&mut self, failure: Option<String>) {
         (self.probe_in_flight, self.next_probe_at, self.handover, self.joining) =
             (None, None, None, true);
         self.replaced = failure;
     }
 
     /// Records a closed connection as a possible cause, without replacing a more specific error.
-    pub(crate) fn on_disconnect(&mut self, text: &str) {
+    pub(super) fn on_disconnect(&mut self, text: &str) {
         self.disconnect = Some((text.to_owned(), 0));
         // Let a later error replace a vague error. An error that only says that a working
         // connection was closed does not explain why reconnecting fails.
@@ -246,7 +246,7 @@ impl Reachability {
     }
 
     /// Records a librdkafka error that concerns no particular partition.
-    pub(crate) fn on_client_error(&mut self, code: Code, text: &str) {
+    pub(super) fn on_client_error(&mut self, code: Code, text: &str) {
         if code.is_connection_error() {
             if self.down.is_some() {
                 self.down = Some(text.to_owned());
@@ -265,21 +265,21 @@ impl Reachability {
 
     /// Records that the member has joined the group and received its assignment, which may be
     /// empty.
-    pub(crate) fn joined(&mut self) {
+    pub(super) fn joined(&mut self) {
         (self.joining, self.since_joining, self.coordinator) = (false, 0, None);
         (self.refused, self.replaced) = (None, None);
     }
 
     /// Records that a rebalance has started.
-    pub(crate) fn joining(&mut self) {
+    pub(super) fn joining(&mut self) {
         self.joining = true;
     }
 
-    pub(crate) fn on_assignment_lost(&mut self) {
+    pub(super) fn on_assignment_lost(&mut self) {
         (self.joining, self.losses, self.since_loss) = (true, self.losses.saturating_add(1), 0);
     }
 
-    pub(crate) fn on_session_timeout(&mut self, text: String) {
+    pub(super) fn on_session_timeout(&mut self, text: String) {
         // If connections keep closing, metadata requests can succeed while the session expires.
         self.session_timeout = Some(match &self.disconnect {
             Some((error, _)) => format!("{text}; last connection error: {error}"),
@@ -287,13 +287,13 @@ impl Reachability {
         });
     }
 
-    pub(crate) fn on_handover(&mut self, generation: i32) {
+    pub(super) fn on_handover(&mut self, generation: i32) {
         self.handover = Some((generation, 0));
     }
 
     /// Counts a metadata response towards the age of the pending partition handover. Clears the
     /// handover instead if a new generation has begun.
-    pub(crate) fn check_handover(&mut self, generation: impl FnOnce() -> i32) {
+    pub(super) fn check_handover(&mut self, generation: impl FnOnce() -> i32) {
         let pending = self.handover.filter(|(revoked_in, _)| *revoked_in == generation());
         self.handover = pending.map(|(revoked_in, age)| (revoked_in, age.saturating_add(1)));
     }
@@ -319,11 +319,11 @@ impl Reachability {
         })
     }
 
-    pub(crate) fn is_joining(&self) -> bool {
+    pub(super) fn is_joining(&self) -> bool {
         self.joining
     }
 
-    pub(crate) fn status(&self) -> SourceStatus {
+    pub(super) fn status(&self) -> SourceStatus {
         let missing = || {
             let (name, code) = self.missing.first_key_value()?;
             Some(format!("topic {name}: {code}{}", acl::to_consume(*code, &self.group, name)))

@@ -17,12 +17,11 @@ use std::collections::{HashMap, HashSet};
 use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
-use keylane_source::{Commit, Offset, QueueId, ResetCause, Watermark};
+use keylane_source::{Commit, QueueId, Watermark};
 
-use crate::native::list_at;
-use crate::source::KafkaSource;
-use crate::source::queues::Phase;
-use crate::source::requests::Request;
+use super::Cluster;
+use crate::source::context::Context;
+use crate::source::queues::{Phase, Queue, Queues};
 
 /// The id of a topic before its first metadata, and on brokers without topic ids.
 const NO_ID: &str = "AAAAAAAAAAAAAAAAAAAAAA";
@@ -58,7 +57,7 @@ pub(crate) struct Recreations {
     /// forth.
     seen_ids: HashSet<String>,
     /// The latest id of each topic.
-    pub(crate) ids: HashMap<String, String>,
+    ids: HashMap<String, String>,
     has_logged_missing_id: bool,
     last_commits: HashMap<QueueId, LastCommit>,
     /// The last commits for deleted topics. Commits identify a topic by name, so they may have been
@@ -99,7 +98,7 @@ impl Recreations {
 
     /// Returns whether the partition's topic was read on another cluster. Returns `true` only once
     /// per partition.
-    pub(crate) fn take_moved(&mut self, queue: QueueId) -> bool {
+    pub(super) fn take_moved(&mut self, queue: QueueId) -> bool {
         self.moved.get_mut(queue.topic()).is_some_and(|seen| seen.insert(queue.index()))
     }
 
@@ -118,7 +117,7 @@ impl Recreations {
         Some(topic)
     }
 
-    pub(crate) fn on_stall(&mut self, queue: QueueId) {
+    pub(super) fn on_stall(&mut self, queue: QueueId) {
         self.has_stalled |= self.recreated.contains(queue.topic());
     }
 
@@ -127,11 +126,11 @@ impl Recreations {
         self.has_stalled
     }
 
-    pub(crate) fn on_client_replaced(&mut self) {
+    pub(super) fn on_client_replaced(&mut self) {
         (self.recreated, self.has_stalled) = (HashSet::new(), false);
     }
 
-    pub(crate) fn on_commit_sent(
+    pub(super) fn on_commit_sent(
         &mut self,
         commit: &Commit,
         stored: Option<Watermark>,
@@ -141,7 +140,7 @@ impl Recreations {
         self.last_commits.insert(commit.queue, (stored.unwrap_or(sent).min(sent)..=sent, now));
     }
 
-    pub(crate) fn on_commit_stored(&mut self, queue: QueueId) {
+    pub(super) fn on_commit_stored(&mut self, queue: QueueId) {
         // `last_commits` has an entry only if a commit was sent for the recreated topic. That
         // commit has now overwritten the stale commit.
         if self.last_commits.contains_key(&queue) {
@@ -155,37 +154,38 @@ impl Recreations {
     }
 }
 
-impl KafkaSource {
-    pub(crate) fn detect_recreation(&mut self, log_line: &str) {
-        if let Some(previous) = self.recreations.on_cluster(log_line) {
-            let queues: Vec<_> = self.queues.iter().map(|(queue, _)| queue).collect();
-            self.lose(&queues);
-            self.replacement.on_failure(format!(
-                "must rejoin the group: its servers now belong to another cluster than {previous:?}"
-            ));
-            return self.signal.activity();
-        }
-        let Some(topic) = self.recreations.on_log(log_line) else { return };
-        let affected = self.queues.iter().filter(|(queue, state)| {
+impl Cluster {
+    /// If a log line shows that the servers belong to another cluster, returns the previous
+    /// cluster's id.
+    pub(crate) fn detect_move(&mut self, log_line: &str) -> Option<String> {
+        self.recreations.on_cluster(log_line)
+    }
+
+    /// If a log line reports a topic's first id or a new one, returns the partitions of that topic
+    /// that the engine has.
+    pub(crate) fn detect_topic_id(&mut self, queues: &Queues, log_line: &str) -> Vec<QueueId> {
+        let Some(topic) = self.recreations.on_log(log_line) else { return Vec::new() };
+        let affected = queues.iter().filter(|(queue, state)| {
             queue.topic() == topic && matches!(state.phase, Phase::Open | Phase::Revoking)
         });
-        for queue in affected.map(|(queue, _)| queue).collect::<Vec<_>>() {
-            if self.has_other_topic_id(queue) {
-                self.report_recreated(queue);
-            }
-        }
+        affected.map(|(queue, _)| queue).collect()
     }
 
     /// Whether the partition's offsets belong to a deleted topic. If the partition has no topic id
     /// yet, it is given the topic's current id.
-    pub(crate) fn has_other_topic_id(&mut self, queue: QueueId) -> bool {
-        let known = self.queues.get_mut(queue).zip(self.recreations.ids.get(queue.topic()));
+    pub(crate) fn has_other_topic_id(&self, queues: &mut Queues, queue: QueueId) -> bool {
+        let known = queues.get_mut(queue).zip(self.recreations.ids.get(queue.topic()));
         known.is_some_and(|(state, id)| state.topic_id.get_or_insert_with(|| id.clone()) != id)
     }
 
     /// Returns the topic id to store with a commit, if any.
-    pub(crate) fn topic_id_to_commit(&mut self, queue: QueueId) -> Option<String> {
-        let state = self.queues.get(queue)?;
+    pub(crate) fn topic_id_to_commit(
+        &mut self,
+        cx: &Context<'_>,
+        queue: QueueId,
+        metadata_max: usize,
+    ) -> Option<String> {
+        let state = cx.queues.get(queue)?;
         if state.read.is_some()
             && state.topic_id.is_none()
             && !std::mem::replace(&mut self.recreations.has_logged_missing_id, true)
@@ -194,25 +194,16 @@ impl KafkaSource {
                 "kafka: no topic id is known for {queue}; a recreated topic may go unnoticed"
             );
         }
-        let fits = self.metadata_max >= ID_SUFFIX_LEN;
-        state.topic_id.clone().filter(|_| self.options.commit_topic_ids && fits)
+        let fits = metadata_max >= ID_SUFFIX_LEN;
+        state.topic_id.clone().filter(|_| cx.options.commit_topic_ids && fits)
     }
 
-    /// Reports a reset to offset 0 for a partition of a recreated topic. If the new topic has
-    /// already lost its first records, the next fetch reports that gap.
-    pub(crate) fn report_recreated(&mut self, queue: QueueId) {
-        self.cancel_unsent_commits(queue);
-        if self.queues.get(queue).is_some_and(|state| state.phase == Phase::Revoking) {
-            // Commit offset 0 here: the engine commits nothing more, and the next owner must not
-            // find an old offset.
-            let tag = self.register_request(Request::Commits(Vec::new()));
-            let sent = list_at(&[(queue, 0)]).and_then(|start| self.client.commit(&start, tag));
-            if let Err(code) = sent {
-                self.requests.remove(&tag);
-                log::warn!("kafka: reset the committed offset of recreated {queue}: {code}");
-            }
+    /// Records a seek by the engine, whose offsets then belong to the topic that exists now.
+    pub(crate) fn on_seek(&mut self, queue: QueueId, state: &mut Queue) {
+        self.deletions.forget(queue.topic());
+        if let Some(id) = self.recreations.ids.get(queue.topic()) {
+            state.topic_id = Some(id.clone());
         }
-        self.report_reset(queue, ResetCause::Recreated { begin: Offset::ZERO });
     }
 }
 

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use crate::native::Tag;
 
 #[derive(Debug)]
-pub(crate) struct CommitPace {
+pub(super) struct CommitPace {
     /// The pause between a response and the next request, for brokers that limit the commit rate.
     pause: Duration,
     /// The commit requests in flight. Usually there is one, but the commit of a start position and
@@ -20,33 +20,33 @@ pub(crate) struct CommitPace {
 }
 
 impl CommitPace {
-    pub(crate) fn new(pause: Duration) -> Self {
+    pub(super) fn new(pause: Duration) -> Self {
         Self { pause, in_flight: Vec::new(), paused_until: None }
     }
 
-    pub(crate) fn may_send(&mut self, now: Instant) -> bool {
+    pub(super) fn may_send(&mut self, now: Instant) -> bool {
         self.paused_until.take_if(|until| *until <= now);
         self.in_flight.is_empty() && self.paused_until.is_none()
     }
 
-    pub(crate) fn on_request(&mut self, tag: Tag) {
+    pub(super) fn on_request(&mut self, tag: Tag) {
         debug_assert!(!self.in_flight.contains(&tag), "each request has its own tag");
         self.in_flight.push(tag);
     }
 
-    pub(crate) fn on_response(&mut self, tag: Tag, now: Instant) {
+    pub(super) fn on_response(&mut self, tag: Tag, now: Instant) {
         self.in_flight.retain(|sent| *sent != tag);
         self.paused_until = Some(now + self.pause);
     }
 
     /// Forgets the requests in flight, because the replaced client will not deliver their
     /// responses.
-    pub(crate) fn on_client_replaced(&mut self) {
+    pub(super) fn on_client_replaced(&mut self) {
         self.in_flight.clear();
     }
 
     /// Returns the end of the current pause, if there is one.
-    pub(crate) fn due(&self) -> Option<Instant> {
+    pub(super) fn due(&self) -> Option<Instant> {
         self.paused_until
     }
 }

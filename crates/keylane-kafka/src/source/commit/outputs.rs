@@ -6,11 +6,14 @@ use std::time::Instant;
 
 use keylane_source::{Commit, Committed, Output, OutputCheck, QueueId, Watermark};
 
-use super::commits::{COMMIT_RETRY_DELAY, Pending, longest_metadata};
+use super::Committer;
+use super::commits::{COMMIT_RETRY_DELAY, Pending, longest_metadata, report_commit};
 use crate::native::Partition;
-use crate::source::KafkaSource;
-use crate::source::fetch::stalls::STALLED_AFTER;
-use crate::source::requests::{Request, committed_of};
+use crate::source::cluster::Cluster;
+use crate::source::context::Context;
+use crate::source::fetch::STALLED_AFTER;
+use crate::source::offsets::committed_of;
+use crate::source::requests::Request;
 use crate::transactions::{Job, Part, Stored, Transactions};
 
 mod in_doubt;
@@ -83,30 +86,30 @@ impl Outgoing {
         }
     }
 
-    pub(crate) fn has_waiting(&self, queues: &[QueueId]) -> bool {
+    pub(super) fn has_waiting(&self, queues: &[QueueId]) -> bool {
         self.waiting.iter().any(|(pending, _)| queues.contains(&pending.commit.queue))
     }
 
-    pub(crate) fn waiting_mut(&mut self) -> impl Iterator<Item = &mut Pending> {
+    pub(super) fn waiting_mut(&mut self) -> impl Iterator<Item = &mut Pending> {
         self.waiting.iter_mut().map(|(pending, _)| pending)
     }
 
     /// Returns why the broker refuses the transactional producer, if it does.
-    pub(crate) fn refusal(&self) -> Option<String> {
+    pub(super) fn refusal(&self) -> Option<String> {
         self.thread.refusal()
     }
 
-    pub(crate) fn close(&self) {
+    pub(super) fn close(&self) {
         self.thread.close();
     }
 
-    pub(crate) fn is_busy(&self) -> bool {
+    pub(super) fn is_busy(&self) -> bool {
         !self.waiting.is_empty() || !self.running.is_empty() || !self.unknown.is_empty()
     }
 
     /// Counts a tick. If the running transaction is overdue, returns the reason and the partitions
     /// that wait for the transaction.
-    pub(crate) fn tick(&mut self) -> Option<(String, Vec<QueueId>)> {
+    pub(super) fn tick(&mut self) -> Option<(String, Vec<QueueId>)> {
         if self.running.is_empty() {
             return None;
         }
@@ -123,7 +126,7 @@ impl Outgoing {
 
     /// Counts a tick, and describes the commits whose outcome is overdue. `requested` yields the
     /// partitions with a lookup in flight.
-    pub(crate) fn tick_in_doubt(
+    pub(super) fn tick_in_doubt(
         &mut self,
         requested: impl Iterator<Item = QueueId>,
     ) -> Vec<(QueueId, String)> {
@@ -134,36 +137,33 @@ impl Outgoing {
     }
 
     /// Removes and returns all commits that have no result yet.
-    pub(crate) fn take_all(&mut self) -> Vec<Pending> {
+    pub(super) fn take_all(&mut self) -> Vec<Pending> {
         let waiting = self.waiting.drain(..).map(|(pending, _)| pending);
         self.running.drain(..).chain(self.unknown.drain(..)).chain(waiting).collect()
     }
 }
 
-impl keylane_source::Transactions for KafkaSource {
-    fn output_max(&self) -> usize {
+impl Committer {
+    pub(crate) fn output_max(&self) -> usize {
         self.outgoing.as_ref().map_or(0, |outgoing| outgoing.output_max)
     }
 
-    fn commit_bytes_max(&mut self) -> usize {
+    pub(crate) fn commit_bytes_max(&self) -> usize {
         self.outgoing.as_ref().map_or(usize::MAX, |outgoing| outgoing.thread.bytes_max())
     }
 
-    fn output_check(&mut self) -> Option<Arc<dyn OutputCheck>> {
+    pub(crate) fn output_check(&self) -> Option<Arc<dyn OutputCheck>> {
         self.outgoing.as_ref().map(|outgoing| outgoing.thread.output_check())
     }
 
-    fn commit(&mut self, commit: Commit, outputs: Vec<Output>) {
-        let pending = self.pending(commit);
+    pub(crate) fn enqueue_outputs(&mut self, pending: Pending, outputs: Vec<Output>) {
         if let Some(outgoing) = &mut self.outgoing {
             outgoing.waiting.push((pending, outputs));
         }
     }
-}
 
-impl KafkaSource {
     /// Begins the next transaction, unless one is running.
-    pub(crate) fn send_outputs(&mut self) {
+    pub(crate) fn send_outputs(&mut self, cx: &mut Context<'_>, cluster: &mut Cluster) {
         if self.outgoing.as_ref().is_none_or(|it| !it.running.is_empty() || it.waiting.is_empty()) {
             return;
         }
@@ -171,11 +171,11 @@ impl KafkaSource {
         // abandoned that commit, librdkafka may still send it. If that commit were stored after
         // the transaction, it would move the offset back, and the next owner would repeat the
         // outputs.
-        let blocked = self.with_open_commits();
+        let blocked = self.with_open_commits(cx.requests);
         let is_blocked = |pending: &Pending| blocked.contains(&pending.commit.queue);
         let Some(outgoing) = &mut self.outgoing else { return };
         // Commit revoked partitions first, because the rebalance waits for them.
-        let is_open = |queue| self.queues.get(queue).is_some_and(|state| state.is_open());
+        let is_open = |queue| cx.queues.get(queue).is_some_and(|state| state.is_open());
         outgoing.waiting.sort_by_key(|(it, _)| (is_blocked(it), is_open(it.commit.queue)));
         let free = outgoing.waiting.partition_point(|(pending, _)| !is_blocked(pending));
         if free == 0 {
@@ -189,22 +189,24 @@ impl KafkaSource {
         let count = fitting.count().max(1);
         let waiting: Vec<_> = outgoing.waiting.drain(..count).collect();
         let (ours, others): (Vec<_>, Vec<_>) =
-            waiting.into_iter().partition(|(pending, _)| pending.is_owned(&self.queues));
+            waiting.into_iter().partition(|(pending, _)| pending.is_owned(cx.queues));
         for (pending, _) in others {
-            self.report_commit(
+            report_commit(
+                cx,
+                cluster,
                 pending.commit,
                 Err(&"the queue is no longer assigned to this member"),
             );
         }
-        let Some(group) = self.client.group().filter(|_| !ours.is_empty()) else {
+        let Some(group) = cx.client.group().filter(|_| !ours.is_empty()) else {
             return ours.into_iter().for_each(|(pending, _)| {
-                self.report_commit(pending.commit, Err(&"the client has no group"));
+                report_commit(cx, cluster, pending.commit, Err(&"the client has no group"));
             });
         };
         let Some(outgoing) = &mut self.outgoing else { return };
         let job = |(pending, outputs): (Pending, Vec<Output>)| {
             let (commit, leader_epoch) = (pending.to_stored(), pending.leader_epoch);
-            let has_offset = !self.deletions.is_deleted(commit.queue.topic());
+            let has_offset = !cluster.is_deleted(commit.queue.topic());
             outgoing.running.push(pending);
             Part { commit, leader_epoch, has_offset, outputs }
         };
@@ -214,7 +216,7 @@ impl KafkaSource {
     }
 
     /// Reports the results of the finished transaction's commits.
-    pub(crate) fn serve_outputs(&mut self) {
+    pub(crate) fn serve_outputs(&mut self, cx: &mut Context<'_>, cluster: &mut Cluster) {
         let Some(outgoing) = &mut self.outgoing else { return };
         if outgoing.running.is_empty() {
             return;
@@ -223,37 +225,34 @@ impl KafkaSource {
         let ended = std::mem::take(&mut outgoing.running);
         let Ok(stored) = stored else {
             return ended.into_iter().for_each(|pending| {
-                self.report_commit(pending.commit, Err(&"the thread for transactions has ended"));
+                report_commit(
+                    cx,
+                    cluster,
+                    pending.commit,
+                    Err(&"the thread for transactions has ended"),
+                );
             });
         };
         let (mut unknown, longest) = (Vec::new(), longest_metadata(&ended));
         for (pending, stored) in ended.into_iter().zip(stored) {
             match stored {
-                Stored::Yes => self.report_commit(pending.commit, Ok(())),
+                Stored::Yes => report_commit(cx, cluster, pending.commit, Ok(())),
                 Stored::Unknown => unknown.push(pending),
                 Stored::No { reason, is_too_long } => {
                     if is_too_long {
                         self.shorten_metadata(longest);
                     }
-                    self.report_commit(pending.commit, Err(&reason));
+                    report_commit(cx, cluster, pending.commit, Err(&reason));
                 }
             }
         }
-        self.look_up_outcome(unknown);
-    }
-
-    /// Looks up the group's committed offsets to learn whether a transaction was committed. This is
-    /// needed when the producer could not determine the outcome.
-    pub(crate) fn look_up_outcome(&mut self, commits: Vec<Pending>) {
-        if !commits.is_empty() {
-            let queues: Vec<_> = commits.iter().map(|pending| pending.commit.queue).collect();
-            let tag = self.register_request(Request::Outcome(commits));
-            self.look_up(&queues, tag);
-        }
+        look_up_outcome(cx, unknown);
     }
 
     pub(crate) fn on_outcome(
         &mut self,
+        cx: &mut Context<'_>,
+        cluster: &mut Cluster,
         commits: Vec<Pending>,
         result: &Result<Vec<Partition>, String>,
         now: Instant,
@@ -264,17 +263,16 @@ impl KafkaSource {
             let found = result.iter().flatten().find(|one| one.queue == queue);
             let Some(found) = found.filter(|one| one.accepted().is_ok()) else {
                 if let Some(outgoing) = &mut self.outgoing
-                    && let Committed::Failed(error) =
-                        committed_of(queue, &self.options.group, result)
+                    && let Committed::Failed(error) = committed_of(queue, &cx.options.group, result)
                 {
                     outgoing.in_doubt.on_failed_lookup(queue, error.to_string());
                 }
                 again.push(pending);
                 continue;
             };
-            let before = self.queues.get(queue).and_then(|state| state.stored);
+            let before = cx.queues.get(queue).and_then(|state| state.stored);
             match (Outcome::of(&pending.to_stored(), found, before), &mut self.outgoing) {
-                (Outcome::Committed, _) => self.report_commit(pending.commit, Ok(())),
+                (Outcome::Committed, _) => report_commit(cx, cluster, pending.commit, Ok(())),
                 (Outcome::Older, Some(outgoing)) if pending.refused < OLDER_MAX => {
                     pending.refused += 1;
                     let cause = "the coordinator returns an offset from before the last commit";
@@ -283,13 +281,15 @@ impl KafkaSource {
                     self.commit_retry_at.get_or_insert(now + COMMIT_RETRY_DELAY);
                 }
                 (Outcome::Older, _) => {
-                    self.report_commit(
+                    report_commit(
+                        cx,
+                        cluster,
                         pending.commit,
                         Err(&"the group has lost an earlier commit"),
                     );
                 }
                 (Outcome::Aborted, _) => {
-                    self.report_commit(pending.commit, Err(&"the transaction was aborted"));
+                    report_commit(cx, cluster, pending.commit, Err(&"the transaction was aborted"));
                 }
             }
         }
@@ -299,9 +299,19 @@ impl KafkaSource {
         }
     }
 
-    pub(crate) fn retry_outcome_lookups(&mut self) {
+    pub(super) fn retry_outcome_lookups(&mut self, cx: &mut Context<'_>) {
         let unknown = self.outgoing.as_mut().map(|outgoing| std::mem::take(&mut outgoing.unknown));
-        self.look_up_outcome(unknown.unwrap_or_default());
+        look_up_outcome(cx, unknown.unwrap_or_default());
+    }
+}
+
+/// Looks up the group's committed offsets to learn whether a transaction was committed. This is
+/// needed when the producer could not determine the outcome.
+pub(crate) fn look_up_outcome(cx: &mut Context<'_>, commits: Vec<Pending>) {
+    if !commits.is_empty() {
+        let queues: Vec<_> = commits.iter().map(|pending| pending.commit.queue).collect();
+        let tag = cx.requests.register(Request::Outcome(commits));
+        cx.look_up(&queues, tag);
     }
 }
 

@@ -7,7 +7,7 @@ use keylane_source::{Position, QueueId};
 
 use crate::config::Options;
 use crate::native::{Client, Routes, trim_heaps};
-use crate::source::cluster::leaders::Leaders;
+use crate::source::cluster::Leaders;
 use crate::source::queues::{Queue, Queues};
 use discards::Discards;
 use slot::Claim;
@@ -32,15 +32,15 @@ const TRIM_GAP: Duration = Duration::from_millis(250);
 
 /// What the source has to do after the fetches have been planned.
 #[derive(Debug, Default)]
-pub(crate) struct Plan {
+pub(super) struct Plan {
     /// Partitions whose newest buffered messages were dropped. They must seek to fetch those again.
-    pub(crate) truncated: Vec<QueueId>,
+    pub(super) truncated: Vec<QueueId>,
     /// Partitions whose end offset must be looked up.
-    pub(crate) lookups: Vec<QueueId>,
+    pub(super) lookups: Vec<QueueId>,
 }
 
 /// Controls which partitions of one client fetch.
-pub(crate) struct Fetching {
+pub(super) struct Fetching {
     routes: Routes,
     turns: Turns,
     prefetch: usize,
@@ -63,7 +63,7 @@ pub(crate) struct Fetching {
 }
 
 impl Fetching {
-    pub(crate) fn new(client: &Client, options: &Options) -> Self {
+    pub(super) fn new(client: &Client, options: &Options) -> Self {
         // Cap the partition fetch size at the response size. The warning about discarded messages
         // suggests a new partition fetch size. Without the cap, the suggested size could be so
         // large that it would raise the response size too.
@@ -87,26 +87,26 @@ impl Fetching {
     }
 
     /// Stops a newly assigned or repositioned partition from fetching until `plan` allows it again.
-    pub(crate) fn hold(&mut self, queue: QueueId) {
+    pub(super) fn hold(&mut self, queue: QueueId) {
         self.routes.hold(queue);
         self.plan_soon();
     }
 
     /// Disconnects the partition from the reader. Call this before the partition is unassigned.
-    pub(crate) fn detach(&self, queue: QueueId) {
+    pub(super) fn detach(&self, queue: QueueId) {
         self.routes.detach(queue);
     }
 
-    pub(crate) fn plan_soon(&mut self) {
+    pub(super) fn plan_soon(&mut self) {
         self.next_plan = None;
     }
 
     /// Returns when to call [`plan`](Self::plan) next.
-    pub(crate) fn due(&self) -> Option<Instant> {
+    pub(super) fn due(&self) -> Option<Instant> {
         self.due.filter(|_| !self.has_unread())
     }
 
-    pub(crate) fn has_unread(&self) -> bool {
+    pub(super) fn has_unread(&self) -> bool {
         self.routes.has_unread()
     }
 
@@ -114,19 +114,19 @@ impl Fetching {
     /// While buffered messages are being delivered, which can take seconds, only every second round
     /// reads. That lets the buffers shrink, without making partitions with little lag wait until
     /// the buffers are empty.
-    pub(crate) fn is_time_to_read(&mut self, queues: &Queues) -> bool {
+    pub(super) fn is_time_to_read(&mut self, queues: &Queues) -> bool {
         self.has_read =
             !(self.has_read && queues.has_ready()) && self.has_unread() && queues.has_unpaused();
         self.has_read
     }
 
     /// Passes newly fetched messages to the reader.
-    pub(crate) fn collect(&mut self) {
+    pub(super) fn collect(&mut self) {
         self.routes.collect(self.is_pipelined);
     }
 
     /// Decides which partitions fetch, if a plan is due.
-    pub(crate) fn plan(
+    pub(super) fn plan(
         &mut self,
         queues: &mut Queues,
         client: &Client,
@@ -179,7 +179,7 @@ impl Fetching {
     }
 
     /// Cancels the planning timer until the next call of `plan`.
-    pub(crate) fn suspend(&mut self) {
+    pub(super) fn suspend(&mut self) {
         (self.due, self.next_plan) = (None, None);
     }
 
@@ -201,7 +201,7 @@ impl Fetching {
 
     /// Compresses the buffers before they reach `FULL` times the prefetch limit. If the engine
     /// consumes quickly, compression starts later, at `FULL + 1` times the limit.
-    pub(crate) fn compress(&mut self, queues: &mut Queues, now: Instant) {
+    pub(super) fn compress(&mut self, queues: &mut Queues, now: Instant) {
         if queues.delivered_memory() >= self.turnover.1 + self.prefetch as u64 {
             self.turnover = (Some(now), queues.delivered_memory());
         }

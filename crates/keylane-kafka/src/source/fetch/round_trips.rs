@@ -22,7 +22,7 @@ const LIMIT_MAX: usize = 4 << 20;
 const GROWTH: usize = 4;
 
 #[derive(Debug)]
-pub(crate) struct RoundTrips {
+pub(super) struct RoundTrips {
     prefetch: Prefetch,
     /// Whether every commit of the current tick covered all messages read from its partition.
     /// `None` if the tick has had no commit.
@@ -40,18 +40,18 @@ struct Observation {
 }
 
 impl RoundTrips {
-    pub(crate) fn new(prefetch: Prefetch) -> Self {
+    pub(super) fn new(prefetch: Prefetch) -> Self {
         Self { prefetch, is_idle: None, observed: Observation::default(), has_warned: false }
     }
 
     /// Records a commit. `is_complete` means that it covers every message read from its partition.
-    pub(crate) fn on_commit(&mut self, is_complete: bool) {
+    pub(super) fn on_commit(&mut self, is_complete: bool) {
         self.is_idle = Some(is_complete && self.is_idle != Some(false));
     }
 
     /// Records the full responses of a tick. Returns the warning when it is due. `lagging` returns
     /// the highest number of lagging partitions on any one broker.
-    pub(crate) fn tick(
+    pub(super) fn tick(
         &mut self,
         tick: Duration,
         full: FullResponses,

@@ -11,13 +11,11 @@ use std::time::{Duration, Instant};
 
 use keylane_source::{Position, QueueId, SourceError, SourceEvent};
 
-use crate::native::Code;
-use crate::signal::FullResponses;
-use crate::source::KafkaSource;
+use crate::source::cluster::Cluster;
+use crate::source::context::Context;
 use crate::source::queues::Phase;
-use crate::source::requests::Request;
 
-const TICK: Duration = Duration::from_secs(1);
+pub(crate) const TICK: Duration = Duration::from_secs(1);
 /// Ticks between two probes of a quiet partition.
 const PROBE_EVERY: u64 = 3;
 /// A partition counts as stalled after this many ticks without progress. An unanswered probe is
@@ -103,120 +101,50 @@ impl Progress {
     }
 }
 
-impl KafkaSource {
-    /// Once per tick: retries failed fetches, probes quiet partitions and reports changes.
-    pub(crate) fn check_progress(&mut self, now: Instant) {
-        if now < self.next_tick {
-            return;
+/// Counts a tick for each partition, and reports those whose stall or problem has changed.
+/// Returns the partitions to probe.
+pub(crate) fn check_stalls(
+    cx: &mut Context<'_>,
+    cluster: &mut Cluster,
+    problems: &HashMap<QueueId, String>,
+    is_revoking: bool,
+    now: Instant,
+) -> Vec<QueueId> {
+    // A probe waits behind the fetch on its connection.
+    let throttle = cluster.throttle_delay(now);
+    let stalled_after = STALLED_AFTER + 2 * cx.options.fetch_wait.as_secs() + throttle.as_secs();
+    let mut probes = Vec::new();
+    for (queue, state) in cx.queues.iter_mut() {
+        // librdkafka fetches nothing during a revoke. Only a partition that is in fetch
+        // requests can stall.
+        let is_held = is_revoking || (state.is_fetching() && !state.slot.is_open());
+        let wants_messages = state.wants_messages() && !is_held;
+        // Do not report a stall for a partition that other partitions have crowded out of the
+        // responses. On a slow connection or machine, that partition's next messages can take
+        // longer than the stall timeout.
+        let is_left_out = wants_messages && state.is_fetching() && state.slot.is_left_out();
+        if !is_left_out && state.progress.tick(wants_messages, state.read) && state.is_open() {
+            probes.push(queue);
         }
-        self.next_tick = now + TICK;
-        self.count_membership(TICK);
-        self.retry_fetches();
-        self.warn_of_round_trips(now);
-        self.first_lookups.tick(self.queues.iter().any(|(_, it)| it.phase == Phase::LookingUp));
-        // A probe waits behind the fetch on its connection.
-        let throttle = self.reach.throttle_delay(now);
-        let stalled_after =
-            STALLED_AFTER + 2 * self.options.fetch_wait.as_secs() + throttle.as_secs();
-        let (mut problems, mut probes) = (self.overdue_commits(now), Vec::new());
-        // This problem concerns the whole source, but reporting it that way would mark the consumer
-        // as not ready. So report it for one partition.
-        if let Some(text) = self.describe_unknown_log() {
-            let open = self.queues.iter().filter(|(_, state)| state.phase == Phase::Open);
-            if let Some(first) = open.map(|(queue, _)| queue).min() {
-                problems.entry(first).or_insert(text);
-            }
+        if !matches!(state.phase, Phase::Open | Phase::Revoking) {
+            continue; // The engine gets the problem once it has the partition.
         }
-        for (queue, state) in self.queues.iter_mut() {
-            // librdkafka fetches nothing during a revoke. Only a partition that is in fetch
-            // requests can stall.
-            let is_held = self.revoke.is_some() || (state.is_fetching() && !state.slot.is_open());
-            let wants_messages = state.wants_messages() && !is_held;
-            // Do not report a stall for a partition that other partitions have crowded out of the
-            // responses. On a slow connection or machine, that partition's next messages can take
-            // longer than the stall timeout.
-            let is_left_out = wants_messages && state.is_fetching() && state.slot.is_left_out();
-            if !is_left_out && state.progress.tick(wants_messages, state.read) && state.is_open() {
-                probes.push(queue);
+        let has_changed = state.problem.as_ref() != problems.get(&queue);
+        state.problem = problems.get(&queue).cloned();
+        if state.progress.update_report(stalled_after) || has_changed {
+            let cause = state.progress.reported.as_deref();
+            if cause.is_some() {
+                cluster.on_stall(queue);
             }
-            if !matches!(state.phase, Phase::Open | Phase::Revoking) {
-                continue; // The engine gets the problem once it has the partition.
-            }
-            let has_changed = state.problem.as_ref() != problems.get(&queue);
-            state.problem = problems.get(&queue).cloned();
-            if state.progress.update_report(stalled_after) || has_changed {
-                let cause = state.progress.reported.as_deref();
-                if cause.is_some() {
-                    self.recreations.on_stall(queue);
-                }
-                let is_throttled = !throttle.is_zero() && state.progress.fetch_error.is_none();
-                let quota = if is_throttled { QUOTA } else { "" };
-                let text =
-                    cause.map(|cause| self.leaders.describe_stall(queue, cause, now) + quota);
-                let problem = text.or_else(|| state.problem.clone()).map(SourceError::retryable);
-                self.pending_events.push_back(SourceEvent::queue_status(queue, problem));
-            }
-        }
-        self.request_ends(probes);
-    }
-
-    fn warn_of_round_trips(&mut self, now: Instant) {
-        let mut full = self.signal.take_full_responses();
-        if !self.reach.throttle_delay(now).is_zero() {
-            full = FullResponses::default(); // The broker's quota is the limit.
-        }
-        let lagging = || {
-            let lagging = self.queues.iter().filter(|(_, state)| state.high > state.read);
-            let by_leader = self.leaders.group(lagging.collect(), |(queue, _)| *queue);
-            by_leader.iter().map(Vec::len).max().unwrap_or(0)
-        };
-        if let Some(warning) = self.round_trips.tick(TICK, full, lagging) {
-            log::warn!("kafka group {}: {warning}", self.options.group);
+            let is_throttled = !throttle.is_zero() && state.progress.fetch_error.is_none();
+            let quota = if is_throttled { QUOTA } else { "" };
+            let text =
+                cause.map(|cause| cluster.leaders().describe_stall(queue, cause, now) + quota);
+            let problem = text.or_else(|| state.problem.clone()).map(SourceError::retryable);
+            cx.outbox.push(SourceEvent::queue_status(queue, problem));
         }
     }
-
-    /// Describes why this member has no partition to read, if the cause is that the committed
-    /// offset lookups for new partitions do not complete.
-    pub(crate) fn describe_first_lookups(&self, now: Instant) -> Option<String> {
-        let has_none = || self.queues.iter().all(|(_, state)| state.phase == Phase::LookingUp);
-        (self.first_lookups.are_failing() && has_none()).then(|| {
-            let cause = self.leaders.describe_coordinator(Code::TIMED_OUT, now);
-            format!("look up the committed offsets of assigned partitions: {cause}")
-        })
-    }
-
-    /// Describes each overdue commit. librdkafka reports no error for such commits. Without a
-    /// coordinator, it holds a commit for up to a session timeout. It retries a transaction
-    /// indefinitely.
-    fn overdue_commits(&mut self, now: Instant) -> HashMap<QueueId, String> {
-        let mut overdue = HashMap::new();
-        self.tags_at_ticks.push_back(self.last_tag);
-        if self.tags_at_ticks.len() as u64 > STALLED_AFTER {
-            let newest = self.tags_at_ticks.pop_front();
-            let old = self.requests.iter().filter(|(tag, _)| Some(**tag) <= newest);
-            let mut queues: Vec<_> = old.flat_map(|(_, request)| request.committing()).collect();
-            if !queues.is_empty() {
-                // Unsent commits wait for the overdue request, so they are overdue too.
-                queues.extend(self.commits.iter().map(|pending| pending.commit.queue));
-            }
-            for queue in queues {
-                let cause = self.leaders.describe_coordinator(Code::TIMED_OUT, now);
-                overdue.insert(queue, format!("commit: {cause}"));
-            }
-        }
-        let Some(outgoing) = &mut self.outgoing else { return overdue };
-        for (queue, text) in
-            outgoing.tick_in_doubt(self.requests.values().flat_map(Request::in_doubt))
-        {
-            // The text of a timed-out lookup already includes the coordinator's error.
-            let error = self.leaders.recent_coordinator_error(now);
-            overdue.insert(queue, if text.contains(&error) { text } else { text + &error });
-        }
-        if let Some((text, queues)) = outgoing.tick() {
-            overdue.extend(queues.into_iter().map(|queue| (queue, text.clone())));
-        }
-        overdue
-    }
+    probes
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use crate::native::Code;
 
 /// The name of the session timeout in a group's configuration. Its value defaults to the broker's
 /// setting.
-pub(crate) const SETTING: &str = "consumer.session.timeout.ms";
+pub(super) const SETTING: &str = "consumer.session.timeout.ms";
 
 /// How often the timeout is read again, because an operator can change it while the group runs.
 const REFRESH_AFTER: Duration = Duration::from_secs(60);
@@ -22,7 +22,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(3);
 const RETRY_REFUSED_AFTER: Duration = Duration::from_secs(600);
 
 #[derive(Debug)]
-pub(crate) struct BrokerSession {
+pub(super) struct BrokerSession {
     /// The option `broker_session_timeout`.
     configured: Option<Duration>,
     /// The last value that the broker has reported.
@@ -41,7 +41,7 @@ enum Lookup {
 
 impl BrokerSession {
     /// Returns `None` unless the source is a member of a KIP-848 group.
-    pub(crate) fn of(options: &Options) -> Option<Self> {
+    pub(super) fn of(options: &Options) -> Option<Self> {
         let is_member = matches!(options.topics, Topics::Subscribe(_));
         (is_member && options.new_protocol).then(|| Self::new(options.broker_session_timeout))
     }
@@ -51,17 +51,17 @@ impl BrokerSession {
     }
 
     /// Returns the shorter of the configured and the reported timeout.
-    pub(crate) fn timeout(&self) -> Duration {
+    pub(super) fn timeout(&self) -> Duration {
         self.configured.into_iter().chain(self.reported).min().unwrap_or(SESSION_DEFAULT)
     }
 
     /// Whether new partitions have to wait for the first lookup.
-    pub(crate) fn is_awaited(&self) -> bool {
+    pub(super) fn is_awaited(&self) -> bool {
         self.configured.is_none() && !self.has_result
     }
 
     /// Returns whether to send a lookup now.
-    pub(crate) fn start_if_due(&mut self, now: Instant) -> bool {
+    pub(super) fn start_if_due(&mut self, now: Instant) -> bool {
         let is_due = match self.lookup {
             Lookup::Due => true,
             Lookup::At(at) => at <= now,
@@ -75,7 +75,7 @@ impl BrokerSession {
 
     /// Records the result of a lookup. Returns the lookup's error if the user must be warned that
     /// the session timeout is only assumed. The error is returned at most once.
-    pub(crate) fn on_result(&mut self, value: Result<String, Code>, now: Instant) -> Option<Code> {
+    pub(super) fn on_result(&mut self, value: Result<String, Code>, now: Instant) -> Option<Code> {
         let was_awaited = self.is_awaited();
         self.has_result = true;
         let result = value.and_then(|value| parse(&value).ok_or(Code::MISSING));
@@ -93,7 +93,7 @@ impl BrokerSession {
 
     /// Schedules the lookup in flight again, because the replaced client will not deliver its
     /// response.
-    pub(crate) fn on_client_replaced(&mut self) {
+    pub(super) fn on_client_replaced(&mut self) {
         if matches!(self.lookup, Lookup::InFlight) {
             self.lookup = Lookup::Due;
         }

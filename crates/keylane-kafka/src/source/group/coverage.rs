@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 type Counts = BTreeMap<String, u32>;
 
 #[derive(Debug, Default)]
-pub(crate) struct Coverage {
+pub(super) struct Coverage {
     subscribed: Counts,
     /// The number of partitions per topic that are missing from the assignor's result. A partition
     /// that is moving between members in a cooperative rebalance is in the result, so it is not
@@ -23,7 +23,7 @@ pub(crate) struct Coverage {
 }
 
 impl Coverage {
-    pub(crate) fn on_log(&mut self, facility: &str, text: &str) {
+    pub(super) fn on_log(&mut self, facility: &str, text: &str) {
         match facility {
             "SUBSCRIPTION" if text.contains("effective subscription list changed") => {
                 self.subscribed.clear();
@@ -48,7 +48,7 @@ impl Coverage {
 
     /// Returns a topic that has unassigned partitions after the latest rebalance. Each rebalance is
     /// reported only once.
-    pub(crate) fn take_gap(&mut self) -> Option<String> {
+    pub(super) fn take_gap(&mut self) -> Option<String> {
         let unassigned = self.is_steady.then(|| std::mem::take(&mut self.unassigned))?;
         unassigned.into_iter().find_map(|(topic, left)| (left > 0).then_some(topic))
     }

@@ -28,13 +28,13 @@ const REPEATS: u32 = 2;
 
 /// Returns the smallest `max.poll.interval.ms` that the lease honors. With a smaller value, the
 /// lease could expire between two heartbeats.
-pub(crate) fn rebalance_timeout_min(session: Duration) -> Duration {
+pub(super) fn rebalance_timeout_min(session: Duration) -> Duration {
     session / 2
 }
 
 /// A line of librdkafka's log that concerns the membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Line<'a> {
+pub(super) enum Line<'a> {
     /// A classic heartbeat was sent, which implies that the previous one has completed.
     Heartbeat,
     /// A classic heartbeat has failed.
@@ -71,7 +71,7 @@ pub(crate) enum Line<'a> {
 }
 
 impl<'a> Line<'a> {
-    pub(crate) fn parse(facility: &str, text: &'a str, is_classic: bool) -> Option<Self> {
+    pub(super) fn parse(facility: &str, text: &'a str, is_classic: bool) -> Option<Self> {
         match facility {
             "CGRPSTATE" => Some(Self::Coordinator { is_connected: text.contains(" -> up (") }),
             "JOINGROUP" if text.ends_with(": (no error)") => {
@@ -121,7 +121,7 @@ fn reports_failure(text: &str) -> bool {
 
 /// The membership of one client.
 #[derive(Debug)]
-pub(crate) struct Membership {
+pub(super) struct Membership {
     session: Duration,
     poll_interval: Duration,
     /// The heartbeat in flight: when it was sent, and whether it is a full heartbeat.
@@ -167,7 +167,7 @@ enum Assignment {
 }
 
 impl Membership {
-    pub(crate) fn new(session: Duration, poll_interval: Duration) -> Self {
+    pub(super) fn new(session: Duration, poll_interval: Duration) -> Self {
         Self {
             session,
             poll_interval,
@@ -191,13 +191,13 @@ impl Membership {
         }
     }
 
-    pub(crate) fn set_session(&mut self, session: Duration) {
+    pub(super) fn set_session(&mut self, session: Duration) {
         self.session = session;
     }
 
     /// Handles a log line. `logged_at` must not be later than the time at which the line was
     /// logged.
-    pub(crate) fn on_line(&mut self, line: Line<'_>, logged_at: Instant) {
+    pub(super) fn on_line(&mut self, line: Line<'_>, logged_at: Instant) {
         self.since_expiry = 0;
         match line {
             Line::Coordinator { is_connected } => self.has_coordinator = is_connected,
@@ -260,7 +260,7 @@ impl Membership {
     /// `socket.timeout.ms` is below the heartbeat interval, librdkafka retries such a heartbeat
     /// without a `Request` line. Call this before each line; `now` must not be earlier than the
     /// time of that line.
-    pub(crate) fn expire_heartbeat(&mut self, socket_timeout: Duration, now: Instant) {
+    pub(super) fn expire_heartbeat(&mut self, socket_timeout: Duration, now: Instant) {
         let is_late = self.heartbeat.is_some_and(|(sent_at, _)| sent_at + socket_timeout <= now);
         if is_late && !self.is_refused && self.assignment == Assignment::Known {
             self.assignment = Assignment::Doubtful;
@@ -274,7 +274,7 @@ impl Membership {
         self.settled_at = self.settled_at.max(is_settled.then_some(sent_at));
     }
 
-    pub(crate) fn on_metadata(&mut self, now: Instant) {
+    pub(super) fn on_metadata(&mut self, now: Instant) {
         let is_silent = self.is_session_over(now) && self.has_coordinator && !self.awaits_group;
         self.since_expiry = if is_silent { self.since_expiry.saturating_add(1) } else { 0 };
         self.awaits_metadata = self.awaits_metadata.map(|count| count.saturating_add(1));
@@ -282,14 +282,14 @@ impl Membership {
 
     /// Returns the time until which the coordinator keeps this member, minus a safety margin.
     /// `None` before the first confirmation.
-    pub(crate) fn lease(&self) -> Option<Instant> {
+    pub(super) fn lease(&self) -> Option<Instant> {
         let end = self.confirmed_at? + self.session;
         Some(end.min(self.settled_at? + self.rebalance_timeout()) - self.margin())
     }
 
     /// Returns whether the lease was renewed after a [gap](super::continuity) since the last call.
     /// During a gap, another member may have owned the partitions.
-    pub(crate) fn take_gap(&mut self) -> bool {
+    pub(super) fn take_gap(&mut self) -> bool {
         self.continuity.take_gap()
     }
 
@@ -308,7 +308,7 @@ impl Membership {
     /// Whether this member has been confirmed without interruption for a quarter of the session
     /// timeout, and its lease is valid. By then, a join request that this member has abandoned is
     /// unlikely to be still in flight.
-    pub(crate) fn is_established(&self, now: Instant) -> bool {
+    pub(super) fn is_established(&self, now: Instant) -> bool {
         self.lease().is_some_and(|until| now < until)
             && self
                 .unbroken_since
@@ -316,42 +316,42 @@ impl Membership {
     }
 
     /// Whether the coordinator has accepted no request for a whole session timeout.
-    pub(crate) fn is_session_over(&self, now: Instant) -> bool {
+    pub(super) fn is_session_over(&self, now: Instant) -> bool {
         self.confirmed_at.is_some_and(|at| at + self.session - self.margin() <= now)
     }
 
     /// Whether a KIP-848 heartbeat response was lost and has not been made up for. An accepted full
     /// heartbeat makes up for the loss, because its response repeats the assignment.
-    pub(crate) fn has_lost_response(&self) -> bool {
+    pub(super) fn has_lost_response(&self) -> bool {
         self.assignment != Assignment::Known
     }
 
-    pub(crate) fn has_seen_heartbeat(&self) -> bool {
+    pub(super) fn has_seen_heartbeat(&self) -> bool {
         self.has_seen_heartbeat
     }
 
-    pub(crate) fn has_seen_unknown_line(&self) -> bool {
+    pub(super) fn has_seen_unknown_line(&self) -> bool {
         self.has_seen_unknown_line
     }
 
-    pub(crate) fn is_unsupported(&self) -> bool {
+    pub(super) fn is_unsupported(&self) -> bool {
         self.is_unsupported
     }
 
     /// Whether the coordinator may have changed the assignment in a response that never arrived.
-    pub(crate) fn is_assignment_stale(&self) -> bool {
+    pub(super) fn is_assignment_stale(&self) -> bool {
         self.assignment == Assignment::Stale
     }
 
     /// Whether the session has expired, and librdkafka sends no heartbeat although it is connected
     /// to the coordinator.
-    pub(crate) fn is_silent(&self) -> bool {
+    pub(super) fn is_silent(&self) -> bool {
         self.since_expiry >= STUCK_AFTER
     }
 
     /// Whether the join is stuck waiting for metadata. If the metadata request before a join fails,
     /// librdkafka waits for its next periodic refresh, which can be five minutes away.
-    pub(crate) fn is_join_stuck(&self) -> bool {
+    pub(super) fn is_join_stuck(&self) -> bool {
         self.awaits_metadata.is_some_and(|count| count >= STUCK_AFTER)
     }
 }

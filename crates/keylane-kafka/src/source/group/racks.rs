@@ -22,7 +22,7 @@ const SLOW_REFRESH: Duration = Duration::from_secs(300);
 const PROBED_TOPICS_MAX: usize = 64;
 
 #[derive(Debug)]
-pub(crate) struct RackRefresh {
+pub(super) struct RackRefresh {
     /// The interval between listings. The interval is short if the subscription has a pattern or
     /// many topics, because then only a listing finds changes soon enough.
     interval: Duration,
@@ -37,7 +37,7 @@ pub(crate) struct RackRefresh {
 }
 
 impl RackRefresh {
-    pub(crate) fn new(topics: &Topics, now: Instant) -> Self {
+    pub(super) fn new(topics: &Topics, now: Instant) -> Self {
         let needs_listing = matches!(topics, Topics::Subscribe(all)
             if all.len() > PROBED_TOPICS_MAX || all.iter().any(|it| it.starts_with('^')));
         Self {
@@ -50,7 +50,7 @@ impl RackRefresh {
     }
 
     /// Records the response to a metadata probe, and returns whether to list all topics now.
-    pub(crate) fn on_metadata(&mut self, topics: &[Topic], now: Instant) -> bool {
+    pub(super) fn on_metadata(&mut self, topics: &[Topic], now: Instant) -> bool {
         for topic in topics {
             let count = match &topic.partitions {
                 Ok(partitions) => partitions.len(),
@@ -79,7 +79,7 @@ impl RackRefresh {
         true
     }
 
-    pub(crate) fn on_listing_failed(&mut self, now: Instant) {
+    pub(super) fn on_listing_failed(&mut self, now: Instant) {
         self.due_at = now;
     }
 }

@@ -13,7 +13,7 @@ use keylane_source::{Position, QueueId};
 const REFRESH_EVERY: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
-pub(crate) struct Begins {
+pub(super) struct Begins {
     /// The partitions that the engine has asked for since the last lookup.
     wanted: RefCell<BTreeSet<QueueId>>,
     known: HashMap<QueueId, Position>,
@@ -21,13 +21,13 @@ pub(crate) struct Begins {
 }
 
 impl Begins {
-    pub(crate) fn get(&self, queue: QueueId) -> Option<Position> {
+    pub(super) fn get(&self, queue: QueueId) -> Option<Position> {
         self.wanted.borrow_mut().insert(queue);
         self.known.get(&queue).copied()
     }
 
     /// Returns the partitions to look up now, and forgets all others.
-    pub(crate) fn take_due(&mut self, now: Instant) -> Option<Vec<QueueId>> {
+    pub(super) fn take_due(&mut self, now: Instant) -> Option<Vec<QueueId>> {
         if self.due.is_some_and(|due| now < due) {
             return None;
         }
@@ -37,7 +37,7 @@ impl Begins {
         self.due.map(|_| wanted.into_iter().collect())
     }
 
-    pub(crate) fn set(&mut self, queue: QueueId, begin: Position) {
+    pub(super) fn set(&mut self, queue: QueueId, begin: Position) {
         self.known.insert(queue, begin);
     }
 }

@@ -12,7 +12,7 @@ const REMEMBERED_FOR: u32 = 20;
 
 /// The lookups of newly assigned partitions since the last successful lookup.
 #[derive(Debug, Default)]
-pub(crate) struct FirstLookups {
+pub(super) struct FirstLookups {
     /// The number of ticks with a lookup in flight.
     waited: u32,
     /// The number of ticks since a lookup was last in flight.
@@ -21,7 +21,7 @@ pub(crate) struct FirstLookups {
 }
 
 impl FirstLookups {
-    pub(crate) fn tick(&mut self, is_waiting: bool) {
+    pub(super) fn tick(&mut self, is_waiting: bool) {
         if is_waiting {
             (self.waited, self.idle) = (self.waited.saturating_add(1), 0);
         } else if self.waited > 0 && self.idle < REMEMBERED_FOR {
@@ -31,11 +31,11 @@ impl FirstLookups {
         }
     }
 
-    pub(crate) fn on_success(&mut self) {
+    pub(super) fn on_success(&mut self) {
         *self = Self::default();
     }
 
-    pub(crate) fn are_failing(&self) -> bool {
+    pub(super) fn are_failing(&self) -> bool {
         self.was_interrupted && self.waited >= SLOW_AFTER
     }
 }

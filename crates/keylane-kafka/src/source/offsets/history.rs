@@ -98,7 +98,7 @@ impl History {
         !self.commits.is_empty()
     }
 
-    pub(crate) fn on_seek(&mut self, last_lookup: Tag) {
+    pub(super) fn on_seek(&mut self, last_lookup: Tag) {
         self.ends = Ends {
             last_stale_lookup: last_lookup,
             read_before: self.epochs.end(),
@@ -128,7 +128,7 @@ impl History {
         self.ends.reached = Some(end);
     }
 
-    pub(crate) fn on_end_looked_up(&mut self, lookup: Tag, end: Position) {
+    pub(super) fn on_end_looked_up(&mut self, lookup: Tag, end: Position) {
         if lookup > self.ends.last_stale_lookup {
             self.ends.awaits_lookup = false;
             self.ends.looked_up = Some(self.ends.looked_up.map_or(end, |known| known.min(end)));
@@ -144,7 +144,7 @@ impl History {
     /// Compares a new end offset lookup with the end offset of the last fetch. The log was
     /// truncated if the partition has been read to its end, and that end is below a message that
     /// was read before the seek. In that case, returns the position at which the log diverges.
-    pub(crate) fn check_end(&mut self, fetched: impl FnOnce() -> Position) -> Option<Position> {
+    pub(super) fn check_end(&mut self, fetched: impl FnOnce() -> Position) -> Option<Position> {
         let ends = &mut self.ends;
         if let Some(looked_up) = ends.looked_up.take() {
             let end = looked_up.max(fetched());

@@ -76,7 +76,7 @@ impl LeaderEpochs {
     /// after a seek. The repeated report must name the position and the epoch of that seek.
     ///
     /// For a position after a transaction marker, the report is the only source of the epoch.
-    pub(crate) fn needs_revalidation(
+    pub(super) fn needs_revalidation(
         &mut self,
         position: Position,
         report: Truncation,

@@ -6,11 +6,13 @@
 use keylane_source::{Position, QueueId, ResetCause, SeekTo, SourceError, SourceEvent};
 
 use super::leader_epochs::Truncation;
+use super::{Offsets, position_in};
 use crate::acl;
 use crate::native::{Code, FetchError, Partition};
-use crate::source::KafkaSource;
-use crate::source::queues::{Epoch, Halt, Suspected};
-use crate::source::requests::{LOOK_UP_TIMEOUT, Request, position_in};
+use crate::source::cluster::Leaders;
+use crate::source::context::Context;
+use crate::source::queues::{Epoch, Halt, Queues, Suspected};
+use crate::source::requests::{LOOK_UP_TIMEOUT, Request};
 
 /// A partition whose offset range is being looked up. The start offset is looked up first, and then
 /// the end offset.
@@ -31,10 +33,16 @@ fn describe_expansion(error: &str) -> &'static str {
      receive.message.max.bytes to three times its uncompressed size"
 }
 
-impl KafkaSource {
+impl Offsets {
     /// Handles a fetch error of one partition.
-    pub(crate) fn on_partition_error(&mut self, queue: QueueId, fetch_error: &FetchError) {
-        let Some(state) = self.queues.get_mut(queue) else { return };
+    pub(crate) fn on_partition_error(
+        &mut self,
+        cx: &mut Context<'_>,
+        queue: QueueId,
+        fetch_error: &FetchError,
+        is_revoking: bool,
+    ) {
+        let Some(state) = cx.queues.get_mut(queue) else { return };
         // librdkafka has stopped the fetcher, even if the error is stale.
         state.broken |= fetch_error.code == Code::OFFSET_RESET;
         if !state.is_fetching() {
@@ -43,21 +51,21 @@ impl KafkaSource {
         let position = state.resume_at();
         if fetch_error.code != Code::OFFSET_RESET {
             let cause = fetch_error.text.clone()
-                + &acl::to_consume(fetch_error.code, &self.options.group, queue.topic())
+                + &acl::to_consume(fetch_error.code, &cx.options.group, queue.topic())
                 + describe_expansion(&fetch_error.text);
             state.progress.on_fetch_error(&cause);
             if fetch_error.code.is_unreadable_batch() {
                 state.halt = Some(Halt::Backoff);
-                self.client.pause(&[queue], true);
+                cx.client.pause(&[queue], true);
             }
             let text = format!("fetch {queue} at {position}: {cause}");
             let error = SourceError::retryable(text);
-            return self.pending_events.push_back(SourceEvent::QueueError { queue, error });
+            return cx.outbox.push(SourceEvent::QueueError { queue, error });
         }
         log::debug!("kafka: {queue} at {position}: {}", fetch_error.text);
         let truncation = Truncation::parse(&fetch_error.text).filter(|report| report.to < position);
         if let Some(report) = truncation
-            && state.leader_epochs.needs_revalidation(position, report, self.revoke.is_some())
+            && state.leader_epochs.needs_revalidation(position, report, is_revoking)
         {
             log::info!("kafka: validating {queue} at {position} again: {}", fetch_error.text);
             state.halt = Some(Halt::Backoff); // The seek that ends it validates the position again.
@@ -67,7 +75,7 @@ impl KafkaSource {
         let is_current = fetch_error.offset == position.to_i64();
         let suspected = match truncation.map(|report| report.to) {
             Some(to) if state.read.is_some() => {
-                return self.report_reset(queue, ResetCause::Truncated { to });
+                return report_reset(cx, queue, ResetCause::Truncated { to });
             }
             // Check the partition's range first. Nothing has been read yet, and a committed offset
             // past the end can also mean that the topic was recreated.
@@ -79,20 +87,25 @@ impl KafkaSource {
         };
         state.halt = Some(Halt::Checking(suspected));
         self.ranges.push(Range { queue, epoch: state.epoch, begin: None });
-        self.signal.activity();
+        cx.signal.activity();
     }
 
-    pub(crate) fn send_ranges(&mut self) {
-        for ranges in self.leaders.group(std::mem::take(&mut self.ranges), |range| range.queue) {
+    pub(crate) fn send_ranges(&mut self, cx: &mut Context<'_>, leaders: &Leaders) {
+        for ranges in leaders.group(std::mem::take(&mut self.ranges), |range| range.queue) {
             let bound = |range: &Range| range.begin.map_or(SeekTo::Earliest, |_| SeekTo::Latest);
             let wanted = ranges.iter().map(|range| (range.queue, bound(range))).collect();
-            self.request_offsets(Request::Ranges(ranges), wanted, LOOK_UP_TIMEOUT);
+            cx.request_offsets(Request::Ranges(ranges), wanted, LOOK_UP_TIMEOUT);
         }
     }
 
-    pub(crate) fn on_range(&mut self, range: Range, result: &Result<Vec<Partition>, String>) {
+    pub(super) fn on_range(
+        &mut self,
+        cx: &mut Context<'_>,
+        range: Range,
+        result: &Result<Vec<Partition>, String>,
+    ) {
         let queue = range.queue;
-        let Some(state) = self.queues.current(queue, range.epoch) else { return };
+        let Some(state) = cx.queues.current(queue, range.epoch) else { return };
         // The engine may have requested a seek meanwhile, which clears the halt.
         let Some(Halt::Checking(suspected)) = state.halt else { return };
         let (begin, end) = match (range.begin, position_in(result, queue)) {
@@ -100,7 +113,7 @@ impl KafkaSource {
             (None, Ok(begin)) => return self.ranges.push(Range { begin: Some(begin), ..range }),
             (_, Err(text)) => {
                 let error = SourceError::retryable(format!("look up the range of {queue}: {text}"));
-                self.pending_events.push_back(SourceEvent::QueueError { queue, error });
+                cx.outbox.push(SourceEvent::QueueError { queue, error });
                 self.ranges.push(Range { begin: None, ..range });
                 return self.retry_later();
             }
@@ -109,57 +122,57 @@ impl KafkaSource {
         let cause = ResetCause::OutOfRange { asked, begin, end };
         match suspected {
             _ if asked < begin && state.has_backlog() => state.halt = Some(Halt::Draining(cause)),
-            _ if asked < begin || asked > end => self.report_reset(queue, cause),
-            Suspected::OutOfRange => self.report_reset(queue, cause),
-            Suspected::Truncated(to) => self.report_reset(queue, ResetCause::Truncated { to }),
+            _ if asked < begin || asked > end => report_reset(cx, queue, cause),
+            Suspected::OutOfRange => report_reset(cx, queue, cause),
+            Suspected::Truncated(to) => report_reset(cx, queue, ResetCause::Truncated { to }),
             Suspected::Nothing => state.halt = Some(Halt::Backoff),
         }
     }
 
-    /// Reports a truncation if the partition ends below what this member has read before its last seek.
-    pub(crate) fn check_end(&mut self, queue: QueueId) {
-        let Some(state) = self.queues.get_mut(queue).filter(|state| state.is_fetching()) else {
-            return;
-        };
-        // Wait for the first fetch response. Until then, librdkafka's end offset may be left over
-        // from an earlier assignment.
-        let Some(read) = state.read else { return };
-        let fetched = || self.client.end_of(queue).and_then(Position::from_i64).unwrap_or(read);
-        if let Some(to) = state.history.check_end(fetched) {
-            self.report_reset(queue, ResetCause::Truncated { to });
-        }
-    }
-
-    /// Reports a gap once the messages before it have been delivered.
-    pub(crate) fn report_gap_if_drained(&mut self, queue: QueueId) {
-        let drained = self.queues.get(queue).filter(|state| !state.has_backlog());
-        if let Some(Halt::Draining(cause)) = drained.and_then(|state| state.halt.clone()) {
-            self.report_reset(queue, cause);
-        }
-    }
-
-    /// Reports a reset to the engine, and halts the partition until the engine seeks.
-    pub(crate) fn report_reset(&mut self, queue: QueueId, cause: ResetCause) {
-        let Some(state) = self.queues.get_mut(queue) else { return };
-        state.drop_backlog();
-        state.leader_epochs.clear();
-        (state.halt, state.seek, state.high) = (Some(Halt::Reported), None, None);
-        if !matches!(cause, ResetCause::OutOfRange { asked, begin, .. } if asked < begin) {
-            let to = if let ResetCause::Truncated { to } = cause { to } else { Position::ZERO };
-            state.history.truncate(to);
-            state.stored = None; // The next commit may be lower.
-        }
-        self.pending_events.push_back(SourceEvent::Reset { queue, cause });
-    }
-
     /// Ends the backoff of failed fetches.
-    pub(crate) fn retry_fetches(&mut self) {
+    pub(crate) fn retry_fetches(&mut self, queues: &mut Queues) {
         let mut due = Vec::new();
-        for (queue, state) in self.queues.iter_mut() {
+        for (queue, state) in queues.iter_mut() {
             if state.halt.take_if(|halt| matches!(halt, Halt::Backoff)).is_some() {
                 due.push(queue);
             }
         }
-        due.into_iter().for_each(|queue| self.refetch(queue));
+        due.into_iter().for_each(|queue| self.refetch(queues, queue));
     }
+}
+
+/// Reports a truncation if the partition ends below what this member has read before its last seek.
+pub(crate) fn check_end(cx: &mut Context<'_>, queue: QueueId) {
+    let Some(state) = cx.queues.get_mut(queue).filter(|state| state.is_fetching()) else {
+        return;
+    };
+    // Wait for the first fetch response. Until then, librdkafka's end offset may be left over
+    // from an earlier assignment.
+    let Some(read) = state.read else { return };
+    let fetched = || cx.client.end_of(queue).and_then(Position::from_i64).unwrap_or(read);
+    if let Some(to) = state.history.check_end(fetched) {
+        report_reset(cx, queue, ResetCause::Truncated { to });
+    }
+}
+
+/// Reports a gap once the messages before it have been delivered.
+pub(crate) fn report_gap_if_drained(cx: &mut Context<'_>, queue: QueueId) {
+    let drained = cx.queues.get(queue).filter(|state| !state.has_backlog());
+    if let Some(Halt::Draining(cause)) = drained.and_then(|state| state.halt.clone()) {
+        report_reset(cx, queue, cause);
+    }
+}
+
+/// Reports a reset to the engine, and halts the partition until the engine seeks.
+pub(crate) fn report_reset(cx: &mut Context<'_>, queue: QueueId, cause: ResetCause) {
+    let Some(state) = cx.queues.get_mut(queue) else { return };
+    state.drop_backlog();
+    state.leader_epochs.clear();
+    (state.halt, state.seek, state.high) = (Some(Halt::Reported), None, None);
+    if !matches!(cause, ResetCause::OutOfRange { asked, begin, .. } if asked < begin) {
+        let to = if let ResetCause::Truncated { to } = cause { to } else { Position::ZERO };
+        state.history.truncate(to);
+        state.stored = None; // The next commit may be lower.
+    }
+    cx.outbox.push(SourceEvent::Reset { queue, cause });
 }

@@ -19,12 +19,17 @@ use std::collections::{HashMap, HashSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use keylane_source::{Committed, QueueId, SeekTo, SourceError, SourceEvent, Watermark};
+use rdkafka::TopicPartitionList;
 
+use super::Offsets;
 use crate::acl;
+use crate::config::Topics;
 use crate::native::{Code, Partition, Tag, Topic, list_at};
+use crate::source::cluster::{Cluster, Leaders};
+use crate::source::commit::Committer;
+use crate::source::context::Context;
 use crate::source::queues::{Epoch, Phase, Queues};
 use crate::source::requests::{LOOK_UP_TIMEOUT, Request};
-use crate::source::{KafkaSource, Topics};
 
 /// How long other members wait for the owner of the first partition. If that owner is not a Keylane
 /// consumer, it may never commit a start.
@@ -50,6 +55,10 @@ impl Start {
     pub(crate) fn committing(&self) -> Vec<QueueId> {
         let waiting = self.waiting.iter().map(|(queue, _)| *queue);
         waiting.filter(|_| matches!(self.step, Step::Stored(_) | Step::Recheck(_))).collect()
+    }
+
+    pub(crate) fn is_rechecking(&self) -> bool {
+        matches!(self.step, Step::Recheck(_))
     }
 
     fn is_stale(&self, now: Instant) -> bool {
@@ -89,25 +98,25 @@ enum Decision {
 /// The queued requests for start positions, and the time at which each topic began to wait for
 /// another member.
 #[derive(Debug, Default)]
-pub(crate) struct Starts {
+pub(super) struct Starts {
     requested: Vec<(QueueId, Epoch, SeekTo)>,
     waiting_since: HashMap<&'static str, Instant>,
     /// The requests that commit a start position and have not been sent yet.
     unsent: VecDeque<Tag>,
 }
 
-impl KafkaSource {
-    pub(crate) fn enqueue_start(&mut self, queue: QueueId, wanted: SeekTo) {
-        if let Some(state) = self.queues.get(queue) {
+impl Offsets {
+    pub(crate) fn enqueue_start(&mut self, queues: &Queues, queue: QueueId, wanted: SeekTo) {
+        if let Some(state) = queues.get(queue) {
             self.starts.requested.push((queue, state.epoch, wanted));
         }
     }
 
     /// Begins to resolve the requested start positions, with one `Start` per topic and position.
-    pub(crate) fn begin_starts(&mut self) {
+    pub(crate) fn begin_starts(&mut self, cx: &mut Context<'_>, cluster: &Cluster) {
         for (queue, epoch, wanted) in std::mem::take(&mut self.starts.requested) {
             let topic = queue.topic();
-            let wanted = match (wanted, self.catalog.is_new(topic)) {
+            let wanted = match (wanted, cluster.catalog().is_new(topic)) {
                 (SeekTo::Latest, Some(true)) => SeekTo::Earliest,
                 (SeekTo::Latest, None) => {
                     self.starts.requested.push((queue, epoch, wanted));
@@ -115,7 +124,7 @@ impl KafkaSource {
                 }
                 _ => wanted,
             };
-            let in_flight = self.requests.values_mut().find_map(|request| match request {
+            let in_flight = cx.requests.values_mut().find_map(|request| match request {
                 Request::Start(start) if start.topic == topic && start.wanted == wanted => {
                     Some(start)
                 }
@@ -127,24 +136,8 @@ impl KafkaSource {
             }
             let waiting = vec![(queue, epoch)];
             let start = Start { topic, wanted, waiting, step: Step::Partitions, checked_at: None };
-            let tag = self.register_request(Request::Start(start));
-            self.client.request_topics(vec![topic.to_owned()], LOOK_UP_TIMEOUT, tag);
-        }
-    }
-
-    pub(crate) fn on_start_topics(&mut self, mut start: Start, result: Result<Vec<Topic>, String>) {
-        let topic =
-            result.and_then(|topics| topics.into_iter().next().ok_or_else(omitted_from_response));
-        let partitions = topic.and_then(|topic| topic.partitions.map_err(|code| code.to_string()));
-        match partitions {
-            Ok(partitions) => {
-                let all: Vec<_> =
-                    partitions.into_iter().map(|index| QueueId::new(start.topic, index)).collect();
-                start.step = Step::Committed(all.clone());
-                let tag = self.register_request(Request::Start(start));
-                self.look_up(&all, tag);
-            }
-            Err(text) => self.fail_start(&start, &text),
+            let tag = cx.requests.register(Request::Start(start));
+            cx.client.request_topics(vec![topic.to_owned()], LOOK_UP_TIMEOUT, tag);
         }
     }
 
@@ -152,6 +145,8 @@ impl KafkaSource {
     /// either committed offsets or start offsets.
     pub(crate) fn on_start_offsets(
         &mut self,
+        cx: &mut Context<'_>,
+        leaders: &Leaders,
         mut start: Start,
         result: &Result<Vec<Partition>, String>,
         now: Instant,
@@ -164,20 +159,26 @@ impl KafkaSource {
         let found = match offsets_of(&requested, result) {
             Ok(found) => found,
             Err(text) if matches!(step, Step::StartOffsets(_)) => {
-                let suspects = self.leaders.describe_suspects(&requested, now);
-                return self.fail_start(&start, &(text + &suspects));
+                let suspects = leaders.describe_suspects(&requested, now);
+                return fail_start(cx, &start, &(text + &suspects));
             }
-            Err(text) => return self.fail_start(&start, &text),
+            Err(text) => return fail_start(cx, &start, &text),
         };
         match step {
-            Step::Committed(_) => self.on_start_committed(start, &found, now),
-            Step::StartOffsets(_) => self.store_start(start, found),
+            Step::Committed(_) => self.on_start_committed(cx, start, &found, now),
+            Step::StartOffsets(_) => self.store_start(cx, start, found),
             Step::Partitions | Step::Stored(_) | Step::Recheck(_) => {}
         }
     }
 
-    fn on_start_committed(&mut self, mut start: Start, committed: &[(QueueId, i64)], now: Instant) {
-        self.report_resolved(&mut start, committed);
+    fn on_start_committed(
+        &mut self,
+        cx: &mut Context<'_>,
+        mut start: Start,
+        committed: &[(QueueId, i64)],
+        now: Instant,
+    ) {
+        report_resolved(cx, &mut start, committed);
         if start.waiting.is_empty() {
             self.starts.waiting_since.remove(start.topic);
             return;
@@ -185,156 +186,208 @@ impl KafkaSource {
         start.checked_at = Some(now);
         let since = *self.starts.waiting_since.entry(start.topic).or_insert(now);
         let first = committed.first().map(|(queue, _)| *queue);
-        let decides = matches!(self.options.topics, Topics::Assign(_))
-            || first.is_some_and(|first| self.queues.get(first).is_some())
+        let decides = matches!(cx.options.topics, Topics::Assign(_))
+            || first.is_some_and(|first| cx.queues.get(first).is_some())
             || now.saturating_duration_since(since) >= WAIT_MAX;
         match decide(&start, committed, decides) {
             Decision::Begin(queues, to) => {
                 self.starts.waiting_since.remove(start.topic);
-                self.look_up_start(start, queues, to);
+                self.look_up_start(cx, start, queues, to);
             }
             Decision::Wait => {
                 let first = first.map_or_else(String::new, |first| first.to_string());
                 let text = format!("waiting for the owner of {first} to resolve it");
-                self.fail_start(&start, &text);
+                fail_start(cx, &start, &text);
             }
         }
     }
 
-    /// Reports the waiting partitions that have a committed offset by now. The offset comes from
-    /// another member, or from an earlier commit of a start position.
-    fn report_resolved(&mut self, start: &mut Start, committed: &[(QueueId, i64)]) {
-        let unsettled = uncommitted(committed);
-        let is_settled = |(queue, _): &mut (QueueId, Epoch)| !unsettled.contains(queue);
-        let settled: Vec<_> = start.waiting.extract_if(.., is_settled).collect();
-        self.report_start_offsets(&settled, committed);
-    }
-
-    fn look_up_start(&mut self, mut start: Start, queues: Vec<QueueId>, to: SeekTo) {
+    fn look_up_start(
+        &mut self,
+        cx: &mut Context<'_>,
+        mut start: Start,
+        queues: Vec<QueueId>,
+        to: SeekTo,
+    ) {
         if let SeekTo::Position(at) = to {
             let places = queues.into_iter().map(|queue| (queue, at.to_i64())).collect();
-            return self.store_start(start, places);
+            return self.store_start(cx, start, places);
         }
         let requested = queues.iter().map(|queue| (*queue, to)).collect();
         start.step = Step::StartOffsets(queues);
-        self.request_offsets(Request::Start(start), requested, LOOK_UP_TIMEOUT);
+        cx.request_offsets(Request::Start(start), requested, LOOK_UP_TIMEOUT);
     }
 
-    fn store_start(&mut self, mut start: Start, places: Vec<(QueueId, i64)>) {
+    fn store_start(&mut self, cx: &mut Context<'_>, mut start: Start, places: Vec<(QueueId, i64)>) {
         start.step = Step::Stored(places);
-        let tag = self.register_request(Request::Start(start));
+        let tag = cx.requests.register(Request::Start(start));
         self.starts.unsent.push_back(tag);
     }
 
     /// Sends the commit of one topic's start position. If the last lookup is stale, first checks
     /// again that the topic has no committed offsets. Each topic gets its own request, because one
     /// topic's error could fail the whole request. Returns whether other commits may follow now.
-    pub(crate) fn send_start_commit(&mut self, now: Instant) -> bool {
+    pub(crate) fn send_start_commit(
+        &mut self,
+        cx: &mut Context<'_>,
+        leaders: &Leaders,
+        committer: &mut Committer,
+        now: Instant,
+    ) -> bool {
         while let Some(tag) = self.starts.unsent.pop_front() {
             // Skip a request that was abandoned when the client was replaced.
-            let Some(Request::Start(start)) = self.requests.get_mut(&tag) else { continue };
+            let Some(Request::Start(start)) = cx.requests.get_mut(tag) else { continue };
             let places = match &start.step {
-                Step::Stored(places) if start.is_awaited(&self.queues) => places,
+                Step::Stored(places) if start.is_awaited(cx.queues) => places,
                 // Abandon this start position: its partitions were lost, and their next owner may
                 // have committed since.
                 _ => {
-                    self.requests.remove(&tag);
+                    cx.requests.remove(tag);
                     continue;
                 }
             };
             if !start.is_stale(now) {
                 let offsets = list_at(places);
-                self.send_commit_request(tag, offsets, now);
+                send_start(cx, leaders, committer, tag, offsets, now);
                 return true;
             }
             let queues: Vec<_> = places.iter().map(|(queue, _)| *queue).collect();
             start.step = Step::Recheck(places.clone());
             // Block other commits during the recheck. If the start position's commit had to wait
             // behind another slow commit, the result of the recheck would be stale again.
-            self.commit_pace.on_request(tag);
-            self.look_up(&queues, tag);
+            committer.on_request(tag);
+            cx.look_up(&queues, tag);
             return false;
         }
         true
     }
+}
 
-    /// Handles the group's offsets, for the first lookup or for the recheck.
-    pub(crate) fn on_start_lookup(
-        &mut self,
-        tag: Tag,
-        mut start: Start,
-        result: &Result<Vec<Partition>, String>,
-        now: Instant,
-    ) {
-        let Step::Recheck(places) = &mut start.step else {
-            return self.on_start_offsets(start, result, now);
-        };
-        let mut places = std::mem::take(places);
-        self.commit_pace.on_response(tag, now);
-        let queues: Vec<_> = places.iter().map(|(queue, _)| *queue).collect();
-        match offsets_of(&queues, result) {
-            Ok(committed) => {
-                self.report_resolved(&mut start, &committed);
-                if start.is_awaited(&self.queues) {
-                    let unsettled: HashSet<_> = uncommitted(&committed).into_iter().collect();
-                    places.retain(|(queue, _)| unsettled.contains(queue));
-                    let offsets = list_at(&places);
-                    start.step = Step::Stored(places);
-                    let tag = self.register_request(Request::Start(start));
-                    self.send_commit_request(tag, offsets, now);
-                }
+pub(crate) fn on_start_topics(
+    cx: &mut Context<'_>,
+    mut start: Start,
+    result: Result<Vec<Topic>, String>,
+) {
+    let topic =
+        result.and_then(|topics| topics.into_iter().next().ok_or_else(omitted_from_response));
+    let partitions = topic.and_then(|topic| topic.partitions.map_err(|code| code.to_string()));
+    match partitions {
+        Ok(partitions) => {
+            let all: Vec<_> =
+                partitions.into_iter().map(|index| QueueId::new(start.topic, index)).collect();
+            start.step = Step::Committed(all.clone());
+            let tag = cx.requests.register(Request::Start(start));
+            cx.look_up(&all, tag);
+        }
+        Err(text) => fail_start(cx, &start, &text),
+    }
+}
+
+/// Handles the group's offsets for the recheck.
+pub(crate) fn on_start_recheck(
+    cx: &mut Context<'_>,
+    cluster: &mut Cluster,
+    committer: &mut Committer,
+    tag: Tag,
+    mut start: Start,
+    result: &Result<Vec<Partition>, String>,
+    now: Instant,
+) {
+    let Step::Recheck(places) = &mut start.step else { return };
+    let mut places = std::mem::take(places);
+    committer.on_response(tag, now);
+    let queues: Vec<_> = places.iter().map(|(queue, _)| *queue).collect();
+    match offsets_of(&queues, result) {
+        Ok(committed) => {
+            report_resolved(cx, &mut start, &committed);
+            if start.is_awaited(cx.queues) {
+                let unsettled: HashSet<_> = uncommitted(&committed).into_iter().collect();
+                places.retain(|(queue, _)| unsettled.contains(queue));
+                let offsets = list_at(&places);
+                start.step = Step::Stored(places);
+                let tag = cx.requests.register(Request::Start(start));
+                send_start(cx, cluster.leaders(), committer, tag, offsets, now);
             }
-            Err(text) => self.fail_start(&start, &text),
         }
-        // Send the ordinary commits too, so that they are not starved when many start positions are
-        // being committed.
-        self.flush_commits(now);
+        Err(text) => fail_start(cx, &start, &text),
     }
+    // Send the ordinary commits too, so that they are not starved when many start positions are
+    // being committed.
+    committer.flush_commits(cx, cluster, now);
+}
 
-    pub(crate) fn on_start_stored(
-        &mut self,
-        start: &Start,
-        whole: Result<(), Code>,
-        partitions: &[Partition],
-    ) {
-        let stored = whole.and_then(|()| partitions.iter().try_for_each(Partition::accepted));
-        match (stored, &start.step) {
-            (Ok(()), Step::Stored(places)) => self.report_start_offsets(&start.waiting, places),
-            (Err(code), _) => {
-                let reason = self.leaders.describe_coordinator(code, Instant::now())
-                    + &acl::to_consume(code, &self.options.group, start.topic);
-                self.fail_start(start, &reason);
-            }
-            _ => {}
-        }
-    }
-
-    fn report_start_offsets(&mut self, waiting: &[(QueueId, Epoch)], places: &[(QueueId, i64)]) {
-        for requested in waiting {
-            let at = places.iter().find(|(queue, _)| *queue == requested.0);
-            let watermark = at.and_then(|(_, offset)| Watermark::from_i64(*offset));
-            // The partition was added after the topic's metadata was read. The engine retries.
-            let unknown = || Committed::Failed(SourceError::retryable("the partition is too new"));
-            self.report_start(*requested, watermark.map_or_else(unknown, Committed::at));
+/// Sends the commit of the start position that is registered as `tag`.
+fn send_start(
+    cx: &mut Context<'_>,
+    leaders: &Leaders,
+    committer: &mut Committer,
+    tag: Tag,
+    offsets: Result<TopicPartitionList, Code>,
+    now: Instant,
+) {
+    if let Err(code) = committer.send_commit_request(cx.client, tag, offsets) {
+        committer.on_response(tag, now);
+        if let Some(Request::Start(start)) = cx.requests.remove(tag) {
+            on_start_stored(cx, leaders, &start, Err(code), &[]);
         }
     }
+}
 
-    fn fail_start(&mut self, start: &Start, reason: &dyn std::fmt::Display) {
-        for requested in &start.waiting {
-            let group = &self.options.group;
-            let text = format!(
-                "resolve the start position of group {group} for {}: {reason}",
-                requested.0
-            );
-            self.report_start(*requested, Committed::Failed(SourceError::retryable(text)));
+pub(crate) fn on_start_stored(
+    cx: &mut Context<'_>,
+    leaders: &Leaders,
+    start: &Start,
+    whole: Result<(), Code>,
+    partitions: &[Partition],
+) {
+    let stored = whole.and_then(|()| partitions.iter().try_for_each(Partition::accepted));
+    match (stored, &start.step) {
+        (Ok(()), Step::Stored(places)) => report_start_offsets(cx, &start.waiting, places),
+        (Err(code), _) => {
+            let reason = leaders.describe_coordinator(code, Instant::now())
+                + &acl::to_consume(code, &cx.options.group, start.topic);
+            fail_start(cx, start, &reason);
         }
+        _ => {}
     }
+}
 
-    fn report_start(&mut self, (queue, epoch): (QueueId, Epoch), committed: Committed) {
-        let state = self.queues.get(queue);
-        if state.is_some_and(|state| state.epoch == epoch && state.phase == Phase::Open) {
-            self.pending_events.push_back(SourceEvent::LookedUp { queue, committed });
-        }
+/// Reports the waiting partitions that have a committed offset by now. The offset comes from
+/// another member, or from an earlier commit of a start position.
+fn report_resolved(cx: &mut Context<'_>, start: &mut Start, committed: &[(QueueId, i64)]) {
+    let unsettled = uncommitted(committed);
+    let is_settled = |(queue, _): &mut (QueueId, Epoch)| !unsettled.contains(queue);
+    let settled: Vec<_> = start.waiting.extract_if(.., is_settled).collect();
+    report_start_offsets(cx, &settled, committed);
+}
+
+fn report_start_offsets(
+    cx: &mut Context<'_>,
+    waiting: &[(QueueId, Epoch)],
+    places: &[(QueueId, i64)],
+) {
+    for requested in waiting {
+        let at = places.iter().find(|(queue, _)| *queue == requested.0);
+        let watermark = at.and_then(|(_, offset)| Watermark::from_i64(*offset));
+        // The partition was added after the topic's metadata was read. The engine retries.
+        let unknown = || Committed::Failed(SourceError::retryable("the partition is too new"));
+        report_start(cx, *requested, watermark.map_or_else(unknown, Committed::at));
+    }
+}
+
+fn fail_start(cx: &mut Context<'_>, start: &Start, reason: &dyn std::fmt::Display) {
+    for requested in &start.waiting {
+        let group = &cx.options.group;
+        let text =
+            format!("resolve the start position of group {group} for {}: {reason}", requested.0);
+        report_start(cx, *requested, Committed::Failed(SourceError::retryable(text)));
+    }
+}
+
+fn report_start(cx: &mut Context<'_>, (queue, epoch): (QueueId, Epoch), committed: Committed) {
+    let state = cx.queues.get(queue);
+    if state.is_some_and(|state| state.epoch == epoch && state.phase == Phase::Open) {
+        cx.outbox.push(SourceEvent::LookedUp { queue, committed });
     }
 }
 

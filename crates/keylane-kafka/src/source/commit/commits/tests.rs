@@ -4,6 +4,7 @@ use keylane_source::{CommitTag, FetchLimits, Source, Watermark};
 use rdkafka::mocking::MockCluster;
 
 use super::*;
+use crate::KafkaSource;
 use crate::config::Options;
 use crate::event_hubs::COMMIT_PAUSE;
 
@@ -53,7 +54,7 @@ fn a_commit_that_becomes_overdue_during_a_reassignment_is_reported_after_it() {
     let commit =
         Commit { queue, watermark: Watermark::ZERO, metadata: String::new(), tag: CommitTag(1) };
     let unanswered = Request::Commits(vec![source.pending(commit)]);
-    source.register_request(unanswered);
+    source.requests.register(unanswered);
 
     let mut now = Instant::now();
     let mut reports_in = |phase| {
@@ -61,8 +62,8 @@ fn a_commit_that_becomes_overdue_during_a_reassignment_is_reported_after_it() {
         now += Duration::from_secs(1);
         source.check_progress(now);
         source
-            .pending_events
-            .drain(..)
+            .outbox
+            .drain()
             .any(|it| matches!(it, SourceEvent::QueueStatus { problem: Some(_), .. }))
     };
     assert!(!(0..20).any(|_| reports_in(Phase::LookingUp)), "the engine does not have it yet");

@@ -1,11 +1,11 @@
 //! A source on the mock cluster, with lines that another librdkafka might log.
 
-use std::time::Duration;
-
 use keylane_source::{FetchLimits, Source, SourceStatus};
 use rdkafka::mocking::MockCluster;
 
 use super::*;
+use crate::KafkaSource;
+use crate::source::context::context;
 
 #[test]
 fn an_unknown_heartbeat_line_is_a_problem_and_does_not_end_the_lease() {
@@ -21,7 +21,8 @@ fn an_unknown_heartbeat_line_is_a_problem_and_does_not_end_the_lease() {
     while !is_renewed(&leases) || problems.is_empty() {
         assert!(start.elapsed() < 10 * session, "{leases:?} {problems:?}");
         _ = source.poll(limits, Duration::from_millis(20), &mut events);
-        source.track_membership("HEARTBEAT", "Heartbeat round trip took 1ms", Instant::now());
+        let line = "Heartbeat round trip took 1ms";
+        source.group.track_membership(&context!(source), "HEARTBEAT", line, Instant::now());
         for event in events.drain(..) {
             match event {
                 SourceEvent::Lease { until, .. } => leases.push(until),

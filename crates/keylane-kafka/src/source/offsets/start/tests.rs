@@ -6,6 +6,7 @@ use rdkafka::producer::DefaultProducerContext;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 
 use super::*;
+use crate::KafkaSource;
 
 fn queue(index: u32) -> QueueId {
     QueueId::new("t", index)
@@ -91,7 +92,7 @@ impl Member {
 
     /// Ends the slow request, late enough for the queued start to be stale.
     fn end_slow_request(&mut self) {
-        self.source.commit_pace.on_response(SLOW, Instant::now());
+        self.source.committer.on_response(SLOW, Instant::now());
         self.source.send_commits(Instant::now() + TRUST_FOR);
     }
 }
@@ -102,9 +103,9 @@ fn queued_start() -> (Cluster, Member) {
     let cluster = MockCluster::new(1).unwrap();
     cluster.create_topic("t", 2, 1).unwrap();
     let mut member = Member::of(&cluster, 0);
-    member.source.commit_pace.on_request(SLOW);
+    member.source.committer.on_request(SLOW);
     member.source.settle_start(queue(0), SeekTo::Earliest);
-    member.until(|member| !member.source.starts.unsent.is_empty());
+    member.until(|member| !member.source.offsets.starts.unsent.is_empty());
     (cluster, member)
 }
 
