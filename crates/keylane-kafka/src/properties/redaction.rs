@@ -66,7 +66,8 @@ pub(crate) fn config_error(error: &KafkaError) -> String {
 
 impl Properties {
     /// Redacts an error or log line of librdkafka: removes the values of all properties that are
-    /// not on the allow list.
+    /// not on the allow list. A value shorter than [`SEARCHED_FROM`] (eight bytes) is removed only
+    /// from a line of `debug=conf`, and stays in free text.
     pub(crate) fn redact(&self, text: &str) -> String {
         // librdkafka's parser of this property quotes the rest of its input.
         const PARSED: &str = "sasl.oauthbearer.config";
