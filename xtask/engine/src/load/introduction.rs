@@ -12,33 +12,48 @@ use crate::page;
 /// Returns a paragraph about the first run, whose messages are `workload`.
 pub(super) fn text(plan: &Plan, workload: &Workload) -> String {
     let count = HumanCount(workload.messages);
-    let source = source(plan);
-    let messages = match &plan.input {
-        Input::File { flights: true, .. } => format!(
-            "Consuming {count} flights that left New York in 2013, from {source}. \
-             Each airport is a queue, and each aircraft is a key."
-        ),
-        Input::File { file, key, queue, .. } => {
-            let queue = match queue {
-                QueueBy::Column(column) => format!("the column {column:?}"),
-                _ => "a hash of the key".to_owned(),
-            };
-            format!(
-                "Consuming {count} rows of {file}, from {source}. \
-                 The key is the column {key:?}, and {queue} selects the queue."
-            )
-        }
-        Input::Synthetic(_) => format!("Consuming {count} synthetic messages, from {source}."),
-    };
-    let listener = match plan.outage {
-        Some(_) => "A listener that calls a simulated service".to_owned(),
-        None => page::work(&shown(plan.work)),
-    };
+    let mut sentences = vec![format!("Consuming {count} {}, from {}.", input(plan), source(plan))];
+    sentences.extend(routing(plan));
     let threads = match plan.shards {
         1 => "one thread".to_owned(),
         shards => format!("up to {shards} threads"),
     };
-    format!("{messages} {listener} handles them on {threads}.")
+    sentences.push(format!("{} handles them on {threads}.", listener(plan)));
+    sentences.join(" ")
+}
+
+/// Names the messages, as a phrase that follows their count.
+pub(super) fn input(plan: &Plan) -> String {
+    match &plan.input {
+        Input::File { flights: true, .. } => "flights that left New York in 2013".to_owned(),
+        Input::File { file, .. } => format!("rows of {file}"),
+        Input::Synthetic(_) => "synthetic messages".to_owned(),
+    }
+}
+
+/// Returns a sentence about the key and the queue of a row, or `None` if the input is not a file.
+pub(super) fn routing(plan: &Plan) -> Option<String> {
+    match &plan.input {
+        Input::File { flights: true, .. } => {
+            Some("Each airport is a queue, and each aircraft is a key.".to_owned())
+        }
+        Input::File { key, queue, .. } => {
+            let queue = match queue {
+                QueueBy::Column(column) => format!("the column {column:?}"),
+                _ => "a hash of the key".to_owned(),
+            };
+            Some(format!("The key is the column {key:?}, and {queue} selects the queue."))
+        }
+        Input::Synthetic(_) => None,
+    }
+}
+
+/// Describes the listener, as the subject of a sentence.
+pub(super) fn listener(plan: &Plan) -> String {
+    match plan.outage {
+        Some(_) => "A listener that calls a simulated service".to_owned(),
+        None => page::work(&shown(plan.work)),
+    }
 }
 
 fn source(plan: &Plan) -> String {

@@ -4,7 +4,7 @@ use indicatif::{HumanBytes, HumanCount};
 
 use super::plan::Plan;
 use super::result::{RunResult, Sample};
-use super::summary;
+use super::{introduction, summary};
 use crate::cli::failure;
 use crate::outcome::Ended;
 use crate::page::{self, escaped, times};
@@ -16,7 +16,13 @@ pub(super) fn write(plan: &Plan, results: &[RunResult]) -> Ended {
     if let Some(first) = results.first() {
         let broken = results.iter().any(|result| !result.broken().is_empty());
         let class = if broken { " class=\"no\"" } else { "" };
-        body.push_str(&format!("<h1{class}>{}</h1>{}", answer(results, broken), input(first)));
+        body.push_str(&format!("<h1{class}>{}</h1>", answer(results, broken)));
+        body.push_str(&format!("<p>{}</p>", escaped(&workload(plan, first))));
+        if let [_, baseline] = results
+            && let Some(sample) = summary::sample(first, baseline)
+        {
+            body.push_str(&format!("<p>{sample}</p>"));
+        }
         if let Some(others) = first.others {
             body.push_str(&format!("<p>Other keys: {others}.</p>"));
         }
@@ -50,14 +56,20 @@ fn answer(results: &[RunResult], broken: bool) -> String {
     }
 }
 
-fn input(result: &RunResult) -> String {
-    let (messages, keys) = (HumanCount(result.messages), HumanCount(result.keys));
-    let (queues, source) = (result.queues.len(), escaped(&result.source));
-    let (work, threads) = (escaped(&page::work(&result.work)), result.shards);
-    format!(
-        "<p>{messages} messages with {keys} keys, in {queues} queues (source: {source}). {work}, on \
-         {threads} threads.</p>"
-    )
+/// Describes the messages and the listener in plain text, which can include names from the user.
+fn workload(plan: &Plan, result: &RunResult) -> String {
+    let mut sentences = vec![format!(
+        "The input is {} {}, with {} keys in {} queues (source: {}).",
+        HumanCount(result.messages),
+        introduction::input(plan),
+        HumanCount(result.keys),
+        result.queues.len(),
+        result.source
+    )];
+    sentences.extend(introduction::routing(plan));
+    let listener = introduction::listener(plan);
+    sentences.push(format!("{listener} handles them on {} threads.", result.shards));
+    sentences.join(" ")
 }
 
 /// Returns a chart of throughput over time.

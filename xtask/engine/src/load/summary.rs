@@ -36,14 +36,19 @@ fn comparison(first: &RunResult, baseline: &RunResult) -> String {
     let factor = first.per_second() / baseline.per_second().max(f64::MIN_POSITIVE);
     let mut text =
         format!("{} has {factor:.1}× the throughput of {}.", first.label(), baseline.label());
-    if baseline.messages < first.messages {
-        text.push_str(&format!(
-            "\nTo save time, {} consumed a sample of {} messages.",
-            baseline.label(),
-            HumanCount(baseline.messages)
-        ));
+    if let Some(sample) = sample(first, baseline) {
+        text.push_str(&format!("\n{sample}"));
     }
     text
+}
+
+/// States the size of the baseline's sample. Returns `None` if it had as many messages as `first`.
+pub(super) fn sample(first: &RunResult, baseline: &RunResult) -> Option<String> {
+    if baseline.messages >= first.messages {
+        return None;
+    }
+    let count = HumanCount(baseline.messages);
+    Some(format!("To save time, {} consumed a sample of {count} messages.", baseline.label()))
 }
 
 /// Describes how the busiest key limits this run's throughput. Returns `None` if that key is not

@@ -126,6 +126,8 @@ fn people_get_a_table_and_a_report_that_needs_nothing_beside_it() {
     let report = std::fs::read_to_string(folder.path().join("report.html")).unwrap();
     assert_eq!(report.matches("<svg").count(), 2);
     assert!(report.contains("msg/s, all guarantees held</h1>"));
+    assert!(report.contains("5,000 flights that left New York in 2013"), "{report}");
+    assert!(!report.contains("a sample of"), "{report}");
     assert!(!report.contains(" src=") && !report.contains("<link"));
 }
 
@@ -171,6 +173,7 @@ fn a_slice_of_a_file_that_is_grouped_by_queue_has_the_same_share_of_each() {
         ends.push(row.rsplit('>').next().unwrap());
     }
     assert_eq!(ends, ["12,000", "2,000", "2,000", "9,000", "1,500", "1,500"]);
+    assert!(report.contains("queue-locked consumed a sample of 12,000 messages."), "{report}");
 }
 
 #[test]

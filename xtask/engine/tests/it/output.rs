@@ -68,6 +68,22 @@ fn a_hot_key_is_named_as_the_limit() {
 }
 
 #[test]
+fn the_report_of_load_names_its_input() {
+    let folder = TempDir::new().unwrap();
+    fs::write(folder.path().join("a&b.csv"), "<k>\n1\n2\n").unwrap();
+    for (options, expected) in [
+        ("--input a&b.csv --key <k>", "2 rows of a&amp;b.csv"),
+        ("--input a&b.csv --key <k>", "The key is the column &quot;&lt;k&gt;&quot;"),
+        ("--keys 5 --messages 200", "200 synthetic messages"),
+    ] {
+        printed(&format!("load --source memory --work none {options}"), &folder);
+        let report = fs::read_to_string(folder.path().join("report.html")).unwrap();
+        assert!(report.contains(expected), "{expected} is not in {report}");
+        assert!(!report.contains("flights") && !report.contains("a sample of"), "{report}");
+    }
+}
+
+#[test]
 fn help_fits_into_80_columns() {
     let folder = TempDir::new().unwrap();
     for task in ["", "load", "compare", "crash", "peers", "log", "log repair"] {

@@ -46,7 +46,9 @@ fn an_outage_loses_nothing_and_its_report_plots_the_limit() {
         Run::new(&format!("load --json --outage 1 --messages 3500 --report {}", report.display()));
     assert_eq!(run.status(), 0, "{}", run.errors());
     assert!(run.object()["failed_attempts"].as_u64() > Some(0));
-    assert!(std::fs::read_to_string(report).unwrap().contains("service capacity"));
+    let report = std::fs::read_to_string(report).unwrap();
+    assert!(report.contains("service capacity"));
+    assert!(report.contains("A listener that calls a simulated service"), "{report}");
 }
 
 #[test]
