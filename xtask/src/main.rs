@@ -28,7 +28,7 @@ use xtask::{engine, folders, outcome};
 use crate::flags::{Task, Xtask};
 
 fn main() -> ExitCode {
-    outcome::exit(run(xtask::help::parse::<Xtask>().task))
+    outcome::run(|| run(xtask::help::parse::<Xtask>().task))
 }
 
 fn run(task: Task) -> outcome::Ended {

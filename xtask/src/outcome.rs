@@ -4,6 +4,7 @@ use std::error::Error;
 use std::io::{self, ErrorKind, Write};
 use std::process::ExitCode;
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The description of the exit statuses in `--help`.
 pub const EXIT_STATUS: &str = "\
@@ -57,6 +58,17 @@ impl std::fmt::Display for Failure {
 
 impl Error for Failure {}
 
+/// Whether output goes straight to the standard streams. Otherwise it uses the print macros,
+/// because the test harness captures nothing else. `cfg!(test)` cannot decide this: it is false in
+/// this library when a program's tests use it.
+static WRITES_DIRECTLY: AtomicBool = AtomicBool::new(false);
+
+/// Makes [`say`] and [`print()`] write straight to the standard streams, so that a closed pipe
+/// causes no panic. A program calls it before its first output, usually through [`run`].
+pub fn write_directly() {
+    WRITES_DIRECTLY.store(true, Ordering::Relaxed);
+}
+
 static ON_CLOSED_PIPE: OnceLock<fn()> = OnceLock::new();
 
 /// Sets the function that [`say`] calls if standard error is a closed pipe. Without one, the task
@@ -65,8 +77,13 @@ pub fn on_closed_pipe(handler: fn()) {
     ON_CLOSED_PIPE.get_or_init(|| handler);
 }
 
-/// Prints a progress or error message to standard error. Unlike `eprintln!`, it never panics.
+/// Prints a progress or error message to standard error. After [`write_directly`], it never panics.
+#[expect(clippy::print_stderr, reason = "only in tests")]
 pub fn say(line: &str) {
+    if !WRITES_DIRECTLY.load(Ordering::Relaxed) {
+        eprintln!("{line}");
+        return;
+    }
     let written = writeln!(io::stderr(), "{line}");
     let is_closed = written.is_err_and(|error| error.kind() == ErrorKind::BrokenPipe);
     if is_closed && let Some(handler) = ON_CLOSED_PIPE.get() {
@@ -76,7 +93,12 @@ pub fn say(line: &str) {
 
 /// Writes a result to standard output. A closed pipe is not an error, so that the exit status
 /// still reports the task's checks.
+#[expect(clippy::print_stdout, reason = "only in tests")]
 pub fn print(text: &str) -> Ended {
+    if !WRITES_DIRECTLY.load(Ordering::Relaxed) {
+        print!("{text}");
+        return Ok(());
+    }
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => {
@@ -86,9 +108,10 @@ pub fn print(text: &str) -> Ended {
     }
 }
 
-/// Converts a task's result to an exit status, and prints any failure to standard error.
-pub fn exit(ended: Ended) -> ExitCode {
-    match ended {
+/// Runs a program's task, prints any failure to standard error, and returns the exit status.
+pub fn run(task: impl FnOnce() -> Ended) -> ExitCode {
+    write_directly();
+    match task() {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             say(&format!("error: {failure}"));

@@ -43,6 +43,7 @@ libfuzzer_sys::fuzz_target!(|bytes: &[u8]| targets::from_environment()(bytes));
 
 #[cfg(not(keylane_fuzz))]
 fn main() -> std::process::ExitCode {
+    outcome::write_directly();
     let mut arguments = std::env::args().skip(1);
     let name = arguments.next().unwrap_or_default();
     let Some(target) = targets::named(&name) else {

@@ -49,6 +49,7 @@ pub(crate) fn from_environment() -> Target {
     *TARGET.get_or_init(|| {
         let name = std::env::var("KEYLANE_FUZZ_TARGET").unwrap_or_default();
         named(&name).unwrap_or_else(|| {
+            crate::outcome::write_directly();
             crate::outcome::say(&format!("KEYLANE_FUZZ_TARGET={name:?} is no target"));
             std::process::exit(2)
         })

@@ -28,7 +28,7 @@ use crate::flags::{Task, Tasks};
 
 fn main() -> ExitCode {
     env_logger::Builder::from_env(env_logger::Env::default().default_filter_or("error")).init();
-    let ended = match xtask::help::parse::<Tasks>().task {
+    outcome::run(|| match xtask::help::parse::<Tasks>().task {
         Task::Load(flags) => load::run(&flags),
         Task::Compare(flags) => compare::run(&flags),
         Task::Log(flags) => log::run(&flags),
@@ -38,6 +38,5 @@ fn main() -> ExitCode {
         Task::Peer(flags) => peers::run_member(&flags),
         #[cfg(any(feature = "kafka", feature = "rocketmq"))]
         Task::GroupMember(flags) => peers::run_group_member(&flags),
-    };
-    outcome::exit(ended)
+    })
 }

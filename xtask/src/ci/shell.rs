@@ -2,9 +2,9 @@
 
 use std::collections::VecDeque;
 use std::fs;
-use std::io::{BufRead, BufReader, Read, Seek};
+use std::io::{self, BufRead, BufReader, Read, Seek};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -34,14 +34,48 @@ pub(crate) fn program(program: &Path, arguments: &[&str]) -> Command {
 pub(crate) fn must_pass(mut command: Command) -> Ended {
     let shown = shown(&command);
     say(&format!("$ {shown}"));
-    let status = command.status().map_err(|error| Failure::other(&shown, error))?;
+    let status = status(&mut command).map_err(|error| Failure::other(&shown, error))?;
     if status.success() { Ok(()) } else { Err(Failure::Broken(format!("{shown}: {status}"))) }
+}
+
+/// Like [`Command::status`]. In a test, streams that are not redirected go through [`say`], because
+/// the test harness does not capture what a child process writes.
+fn status(command: &mut Command) -> io::Result<ExitStatus> {
+    if !cfg!(test) {
+        return command.status();
+    }
+    let output = command.output()?;
+    say(&String::from_utf8_lossy(&[output.stdout, output.stderr].concat()));
+    Ok(output.status)
+}
+
+/// Holds a child's standard error in a test, and passes it to [`say`] when dropped.
+struct CapturedErrors(tempfile::NamedTempFile);
+
+impl CapturedErrors {
+    /// Redirects the command's standard error. Outside of tests, does nothing and returns `None`.
+    fn in_test(command: &mut Command) -> Ended<Option<Self>> {
+        if !cfg!(test) {
+            return Ok(None);
+        }
+        let failed = |error| Failure::other("capture the errors", error);
+        let file = tempfile::NamedTempFile::new().map_err(failed)?;
+        command.stderr(file.reopen().map_err(failed)?);
+        Ok(Some(Self(file)))
+    }
+}
+
+impl Drop for CapturedErrors {
+    fn drop(&mut self) {
+        say(&String::from_utf8_lossy(&fs::read(&self.0).unwrap_or_default()));
+    }
 }
 
 /// Like [`must_pass`], but kills the command and fails if it runs longer than `limit`.
 pub(crate) fn must_pass_within(mut command: Command, limit: Duration) -> Ended {
     let shown = shown(&command);
     say(&format!("$ {shown}"));
+    let _errors = CapturedErrors::in_test(&mut command)?;
     let mut child = command.spawn().map_err(|error| Failure::other(&shown, error))?;
     let deadline = Instant::now() + limit;
     loop {
@@ -111,6 +145,7 @@ pub(crate) fn output(mut command: Command) -> Ended<String> {
     let shown = shown(&command);
     say(&format!("$ {shown}"));
     command.stderr(Stdio::inherit());
+    let _errors = CapturedErrors::in_test(&mut command)?;
     let output = command.output().map_err(|error| Failure::other(&shown, error))?;
     if !output.status.success() {
         return Err(Failure::Broken(format!("{shown}: {}", output.status)));
