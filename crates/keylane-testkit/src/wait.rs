@@ -20,11 +20,36 @@ const INTERVAL: Duration = Duration::from_millis(1);
 ///
 /// After 30 s, with `what` in the message.
 #[track_caller]
-pub fn until(what: &str, mut condition: impl FnMut() -> bool) {
+pub fn until(what: &str, condition: impl FnMut() -> bool) {
+    let held = poll(TIMEOUT, INTERVAL, condition);
+    assert!(held, "timed out after {TIMEOUT:?} waiting for: {what}");
+}
+
+/// For Keylane's own suites: checks the condition every `interval` until it holds. Returns `false`
+/// on timeout.
+#[doc(hidden)]
+#[must_use]
+pub fn poll(timeout: Duration, interval: Duration, mut condition: impl FnMut() -> bool) -> bool {
+    retry(timeout, interval, || condition().then_some(()).ok_or(())).is_ok()
+}
+
+/// For Keylane's own suites: repeats an attempt every `interval` until it succeeds.
+///
+/// # Errors
+///
+/// On timeout, the error of the last attempt.
+#[doc(hidden)]
+pub fn retry<T, E>(
+    timeout: Duration,
+    interval: Duration,
+    mut attempt: impl FnMut() -> Result<T, E>,
+) -> Result<T, E> {
     let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < TIMEOUT, "timed out after {TIMEOUT:?} waiting for: {what}");
-        thread::sleep(INTERVAL);
+    loop {
+        match attempt() {
+            Err(_) if start.elapsed() < timeout => thread::sleep(interval),
+            result => return result,
+        }
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use keylane_kafka::{ClientProperties, KafkaDeadLetters, KafkaProducer, KafkaTopics};
 use keylane_rocketmq::{Client, RocketMqDeadLetters, RocketMqTopics};
 use keylane_source::{Message, Offset, QueueId, TopicClient};
+use keylane_testkit::wait;
 use rdkafka::ClientConfig;
 use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
@@ -30,10 +31,8 @@ pub(crate) fn kafka_topic(servers: &str, topic: &str) -> KafkaTopics {
 
 fn wait_for_leaders(servers: &str, topic: &str) -> KafkaTopics {
     let mut client = KafkaTopics::new(servers, &ClientProperties::default()).unwrap();
-    let start = std::time::Instant::now();
-    while let Err(error) = client.queues(topic) {
-        assert!(start.elapsed() < TIMEOUT, "{error}");
-        std::thread::sleep(Duration::from_millis(100));
+    if let Err(error) = wait::retry(TIMEOUT, Duration::from_millis(100), || client.queues(topic)) {
+        panic!("{error}");
     }
     client
 }

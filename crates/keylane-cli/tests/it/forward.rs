@@ -36,6 +36,7 @@ use std::time::{Duration, Instant};
 use keylane_log::{Log, Record};
 use keylane_source::Message;
 use keylane_testkit::process::Process;
+use keylane_testkit::wait;
 use tokio::net::TcpSocket;
 
 use crate::Shell;
@@ -63,12 +64,9 @@ fn reserve() -> TcpSocket {
 }
 
 #[track_caller]
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < TIMEOUT, "timed out waiting for {what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
+fn wait_until(what: &str, condition: impl FnMut() -> bool) {
+    let held = wait::poll(TIMEOUT, Duration::from_millis(5), condition);
+    assert!(held, "timed out waiting for {what}");
 }
 
 impl Shell {

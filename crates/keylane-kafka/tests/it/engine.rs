@@ -30,6 +30,7 @@ use keylane_kafka::{KafkaProducer, KafkaSourceBuilder, Record};
 use keylane_source::{Message, Offset, QueueId};
 use keylane_testkit::guarantee::{self, Scope};
 use keylane_testkit::recorder::{Recorded, Recorder};
+use keylane_testkit::wait;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::error::KafkaResult;
 use rdkafka::{ClientConfig, TopicPartitionList};
@@ -240,11 +241,9 @@ fn answered<T>(ask: impl Fn() -> KafkaResult<T>) -> T {
 
 /// Polls a condition until it holds. On timeout, panics with its last error.
 #[track_caller]
-pub(crate) fn until(what: &str, mut look: impl FnMut() -> Result<(), String>) {
-    let start = Instant::now();
-    while let Err(seen) = look() {
-        assert!(start.elapsed() < PATIENCE, "never happened: {what}; {seen}");
-        std::thread::sleep(LOOK);
+pub(crate) fn until(what: &str, look: impl FnMut() -> Result<(), String>) {
+    if let Err(seen) = wait::retry(PATIENCE, LOOK, look) {
+        panic!("never happened: {what}; {seen}");
     }
 }
 

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use keylane_source::{
     Commit, Position, QueueId, SeekTo, Source, SourceEvent, SourceStatus, Watermark,
 };
+use keylane_testkit::wait;
 use keylane_testkit::workload::Prng;
 
 use super::{BOOT, LIMITS, NEXT_BOOT, RARELY, open_on, options, read, send};
@@ -45,15 +46,7 @@ fn consume(log: &Log, group: &str) -> Result<(), keylane_source::SourceError> {
 
 /// Polls a condition for up to a minute. Returns `false` on timeout.
 fn eventually(condition: impl Fn() -> bool) -> bool {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !condition() {
-        if Instant::now() > deadline {
-            return false;
-        }
-        // Sleep between checks, to leave the CPU to other threads.
-        thread::sleep(Duration::from_millis(1));
-    }
-    true
+    wait::poll(Duration::from_secs(60), Duration::from_millis(1), condition)
 }
 
 fn works(log: &Log) -> bool {

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use keylane::{Consumer, Event, Message, Outcome, StartFrom, listen};
 use keylane_rocketmq::{Config, RocketMqSource};
+use keylane_testkit::wait;
 use parking_lot::Mutex;
 
 use crate::broker::proxy::{PROXY, Topology};
@@ -107,11 +108,8 @@ impl Run {
 
     #[track_caller]
     fn until(&self, what: &str, is_so: impl Fn() -> bool) {
-        let start = Instant::now();
-        while !is_so() {
-            assert!(start.elapsed() < PATIENCE, "{:?}: not so: {what}", self.case);
-            thread::sleep(Duration::from_millis(50));
-        }
+        let held = wait::poll(PATIENCE, Duration::from_millis(50), is_so);
+        assert!(held, "{:?}: not so: {what}", self.case);
     }
 
     fn until_reading(&self, member: &Consumer, count: usize) {

@@ -8,9 +8,10 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use keylane_rocketmq::Client;
+use keylane_testkit::wait::poll;
 use xtask::brokers::{Broker, RocketmqJars, check_loopback, free_ports};
 
 use crate::real;
@@ -282,10 +283,6 @@ impl Drop for Apache {
     }
 }
 
-fn wait(what: &str, mut is_so: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !is_so() {
-        assert!(start.elapsed() < START, "not so after {START:?}: {what}");
-        std::thread::sleep(LOOK);
-    }
+fn wait(what: &str, is_so: impl FnMut() -> bool) {
+    assert!(poll(START, LOOK, is_so), "not so after {START:?}: {what}");
 }

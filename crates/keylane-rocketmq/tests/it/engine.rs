@@ -24,6 +24,7 @@ use keylane_rocketmq::{Client, Config, Outgoing, RocketMqSource};
 use keylane_source::{Message, Offset, QueueId, Source, Watermark};
 use keylane_testkit::guarantee::{self, Scope};
 use keylane_testkit::recorder::{Recorded, Recorder};
+use keylane_testkit::wait;
 
 use crate::member::at;
 use crate::real::{self, real};
@@ -265,11 +266,9 @@ pub(crate) fn until(what: &str, is_so: impl FnMut() -> Result<(), String>) {
 }
 
 #[track_caller]
-fn until_within(patience: Duration, what: &str, mut is_so: impl FnMut() -> Result<(), String>) {
-    let start = Instant::now();
-    while let Err(state) = is_so() {
-        assert!(start.elapsed() < patience, "not so after {patience:?}: {what}: {state}");
-        std::thread::sleep(LOOK);
+fn until_within(patience: Duration, what: &str, is_so: impl FnMut() -> Result<(), String>) {
+    if let Err(state) = wait::retry(patience, LOOK, is_so) {
+        panic!("not so after {patience:?}: {what}: {state}");
     }
 }
 

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use keylane_service::{Call, Launch, Outcome, Service};
 use keylane_testkit::dead_letters::MemoryDeadLetters;
 use keylane_testkit::script::Script;
+use keylane_testkit::wait;
 use serde_json::{Value, json};
 
 use crate::fixture::{Member, Seen, queue, settings};
@@ -27,12 +28,9 @@ struct Pod {
 
 /// Polls slowly, because a condition may be an HTTP request.
 #[track_caller]
-fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < Duration::from_secs(120), "timed out waiting for: {what}");
-        std::thread::sleep(Duration::from_millis(40));
-    }
+fn until(what: &str, condition: impl FnMut() -> bool) {
+    let held = wait::poll(Duration::from_secs(120), Duration::from_millis(40), condition);
+    assert!(held, "timed out waiting for: {what}");
 }
 
 fn launch(broker: &Broker, script: &Script, seen: &Seen<String>, more: &[(&str, &str)]) -> Launch {

@@ -4,10 +4,11 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{self, Receiver};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use keylane_testkit::wait;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -110,11 +111,9 @@ impl Browser {
 
     #[track_caller]
     pub(crate) fn until(&mut self, condition: &str) {
-        let start = Instant::now();
-        while self.eval(&format!("Boolean({condition})")) != true {
-            assert!(start.elapsed() < TIMEOUT, "{condition}: {}", self.eval("text('body')"));
-            std::thread::sleep(Duration::from_millis(100));
-        }
+        let holds = || self.eval(&format!("Boolean({condition})")) == true;
+        let held = wait::poll(TIMEOUT, Duration::from_millis(100), holds);
+        assert!(held, "{condition}: {}", self.eval("text('body')"));
     }
 
     #[track_caller]

@@ -1,12 +1,13 @@
 //! Tests with members that run this test binary.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use keylane_source::{Message, Offset, QueueId};
 
 use super::*;
 use crate::guarantee::{Event, Outcome};
 use crate::journal::Reader;
+use crate::wait;
 
 /// The body of a member process, not a test. It handles one message, whose key is the `spec`.
 #[test]
@@ -21,13 +22,12 @@ fn a_member() {
 
 /// Reads the journal until an event matches the predicate.
 fn until(reader: &mut Reader, what: impl Fn(MemberId, &Event<'_>) -> bool) {
-    let start = Instant::now();
-    let mut is_there = false;
-    while !is_there {
-        assert!(start.elapsed() < Duration::from_secs(60), "it never happened");
+    let held = wait::poll(Duration::from_secs(60), Duration::from_millis(1), || {
+        let mut is_there = false;
         reader.read(|member, event| is_there |= what(member, event)).unwrap();
-        std::thread::sleep(Duration::from_millis(1));
-    }
+        is_there
+    });
+    assert!(held, "it never happened");
 }
 
 #[test]

@@ -14,6 +14,7 @@ mod log;
 mod rig;
 mod warnings;
 
+pub(crate) use keylane_testkit::wait::until as eventually;
 pub(crate) use kinds::{Delivery, Kind, Step, runtime};
 pub(crate) use latch::Latch;
 pub(crate) use letters::{Letters, Plan};
@@ -67,16 +68,6 @@ pub(crate) fn timed<T>(run: impl FnOnce() -> T) -> (T, Duration) {
 #[expect(clippy::disallowed_methods, reason = "tests measure deadlines")]
 pub(crate) fn now() -> Instant {
     Instant::now()
-}
-
-/// Polls until `condition` holds. For state without notifications, such as metrics and reports.
-#[track_caller]
-pub(crate) fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
-    let deadline = now() + PATIENCE;
-    while !condition() {
-        assert!(now() < deadline, "waited {PATIENCE:?} in vain for: {what}");
-        std::thread::park_timeout(MS);
-    }
 }
 
 /// Returns the descriptions of a consumer's health problems, without their durations.

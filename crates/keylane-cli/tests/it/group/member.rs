@@ -3,10 +3,11 @@
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use keylane_service::{Call, Service};
 use keylane_testkit::process::{Process, test_command, wait_for_stop_request};
+use keylane_testkit::wait;
 use serde::Deserialize;
 use serde_json::json;
 
@@ -40,13 +41,10 @@ pub(super) fn hook(endpoint: &str, n: usize) -> String {
 /// Polls until there is a result. The limit is generous, for a loaded machine.
 #[track_caller]
 pub(crate) fn until<T>(what: &str, mut result: impl FnMut() -> Option<T>) -> T {
-    let start = Instant::now();
-    loop {
-        if let Some(result) = result() {
-            return result;
-        }
-        assert!(start.elapsed() < Duration::from_secs(120), "timed out until {what}");
-        std::thread::sleep(Duration::from_millis(100));
+    let attempt = || result().ok_or(());
+    match wait::retry(Duration::from_secs(120), Duration::from_millis(100), attempt) {
+        Ok(result) => result,
+        Err(()) => panic!("timed out until {what}"),
     }
 }
 
