@@ -102,6 +102,8 @@ pub mod dead_letters;
 pub mod faults;
 pub mod guarantee;
 pub mod journal;
+#[doc(hidden)]
+pub mod logs;
 pub mod members;
 pub mod memory;
 pub mod outputs;

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use keylane::{Consumer, Event, Problem};
+use keylane_testkit::logs;
 use parking_lot::Mutex;
 
 use crate::engine::until;
@@ -32,27 +33,10 @@ pub(crate) fn wait_for_problem(consumer: &Consumer, words: &[&str]) {
     });
 }
 
-struct Warnings(Mutex<Vec<String>>);
-
-impl log::Log for Warnings {
-    fn enabled(&self, _: &log::Metadata<'_>) -> bool {
-        true
-    }
-
-    fn log(&self, record: &log::Record<'_>) {
-        println!("{}", record.args());
-        self.0.lock().push(record.args().to_string());
-    }
-
-    fn flush(&self) {}
-}
-
 /// Returns the warnings that contain `word`. Recording starts with the first call.
 pub(crate) fn warnings(word: &str) -> Vec<String> {
-    static WARNINGS: Warnings = Warnings(Mutex::new(Vec::new()));
-    _ = log::set_logger(&WARNINGS);
-    log::set_max_level(log::LevelFilter::Warn);
-    WARNINGS.0.lock().iter().filter(|line| line.contains(word)).cloned().collect()
+    logs::capture(log::LevelFilter::Warn);
+    logs::containing(&[word])
 }
 
 /// Whether a consumer is healthy and has no notices.

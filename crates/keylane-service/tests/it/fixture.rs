@@ -2,12 +2,13 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::{Arc, LazyLock, Once};
+use std::sync::{Arc, LazyLock};
 
 use keylane::log::{Log, Record};
 use keylane::{Metrics, QueueId, StopReport};
 use keylane_service::{Error, Launch, Running, Service, Settings};
 use keylane_testkit::dead_letters::MemoryDeadLetters;
+use keylane_testkit::logs;
 use keylane_testkit::script::Script;
 use keylane_testkit::wait::until;
 use parking_lot::Mutex;
@@ -54,27 +55,8 @@ pub(crate) fn on_log(folder: &Path, all: &[(&str, &str)]) -> Service {
 
 /// Returns the lines that this process has logged since the first call, with those of other tests.
 pub(crate) fn logged() -> String {
-    struct Memory(Mutex<String>);
-
-    impl log::Log for Memory {
-        fn enabled(&self, _: &log::Metadata<'_>) -> bool {
-            true
-        }
-
-        fn log(&self, record: &log::Record<'_>) {
-            *self.0.lock() += &format!("{}\n", record.args());
-        }
-
-        fn flush(&self) {}
-    }
-
-    static MEMORY: Memory = Memory(Mutex::new(String::new()));
-    static INSTALL: Once = Once::new();
-    INSTALL.call_once(|| {
-        log::set_logger(&MEMORY).unwrap();
-        log::set_max_level(log::LevelFilter::Info);
-    });
-    MEMORY.0.lock().clone()
+    logs::capture(log::LevelFilter::Info);
+    logs::containing(&[]).into_iter().map(|line| line + "\n").collect()
 }
 
 pub(crate) struct Topic {
