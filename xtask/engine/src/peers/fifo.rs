@@ -7,8 +7,6 @@
 use std::process::Command;
 use std::time::Duration;
 
-use keylane_rocketmq::Outgoing;
-
 use super::cluster::Cluster;
 use super::report::OURS;
 use super::rocketmq::{KEYS, fill, java};
@@ -52,9 +50,7 @@ impl Arena for Fifo {
     fn topic(&mut self, setting: &Setting) -> Ended<String> {
         let topic = unique_name("t");
         let route = self.cluster.create_topic(&topic, setting.queues, "FIFO")?;
-        // Both clients route by the message group. Keylane's tally checks order by the message key.
-        let with_key = |message: Outgoing, key: String| message.key(&key).sharding_key(key);
-        fill(self.cluster.client(), route.readable(), setting, with_key)?;
+        fill(self.cluster.client(), route.readable(), setting)?;
         Ok(topic)
     }
 

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use keylane_kafka::{KafkaProducer, KafkaSource, Record};
-use keylane_source::Source;
+use keylane_source::{Headers, Source};
 use keylane_testkit::workload::{Keys, Prng};
 
 use super::{Arena, Entry, Setting, contest, unique_name};
@@ -21,6 +21,9 @@ const KEYS: u32 = 1_000;
 /// The Zipf exponent, with which the most frequent of 1,000 keys has 13 % of the messages.
 const SKEW: f64 = 1.0;
 const PAYLOAD: [u8; 100] = [b'x'; 100];
+/// The names of each message's headers. With its value, each header has 18 bytes.
+const HEADERS: [&str; 6] = ["trace-id", "event-id", "producer", "category", "revision", "encoding"];
+const HEADER_VALUE: &str = "0123456789";
 const FLUSH: Duration = Duration::from_secs(60);
 
 pub(super) struct Kafka {
@@ -112,8 +115,8 @@ impl Kafka {
         producer.map_err(failed("create a producer"))
     }
 
-    /// Writes the setting's messages, partitioned by key as Java's producer would. `payload`
-    /// receives the number of the key.
+    /// Writes the setting's messages with [`HEADERS`], partitioned by key as Java's producer would.
+    /// `payload` receives the number of the key.
     pub(super) fn write(
         &self,
         topic: &str,
@@ -121,11 +124,12 @@ impl Kafka {
         payload: impl Fn(u64) -> Vec<u8>,
     ) -> Ended {
         let (producer, keys) = (self.producer()?, contest::keys(setting));
+        let headers: Headers = HEADERS.into_iter().map(|name| (name, Some(HEADER_VALUE))).collect();
         let mut drawn = Prng::new(1);
         for _ in 0..setting.messages {
             let number = keys.pick(drawn.next_u64());
             let (key, payload) = (Keys::name(number), payload(number));
-            let record = Record::to(topic).key(&key).payload(&payload);
+            let record = Record::to(topic).key(&key).payload(&payload).headers(&headers);
             producer.send(record).map_err(failed("send"))?;
         }
         producer.flush(FLUSH).map_err(failed("send"))

@@ -66,7 +66,7 @@ impl Arena for RocketMq {
     }
 
     fn rate_guess(&self) -> f64 {
-        160_000.0
+        480_000.0
     }
 
     fn topic(&mut self, setting: &Setting) -> Ended<String> {
@@ -111,20 +111,28 @@ impl RocketMq {
     fn write(&self, topic: &str, setting: &Setting) -> Ended {
         let route = self.client.create_topic(topic, setting.queues);
         let route = route.map_err(failed("create the topic"))?;
-        fill(&self.client, route.readable(), setting, Outgoing::key)
+        fill(&self.client, route.readable(), setting)
     }
 }
 
-/// Writes a setting's messages to the queues of one topic. `with_key` chooses the key's properties.
-pub(super) fn fill(
-    client: &Client,
-    queues: &[QueueId],
-    setting: &Setting,
-    with_key: fn(Outgoing, String) -> Outgoing,
-) -> Ended {
+/// Adds the properties of a typical ordered message: a tag, keys, a sharding key, and an id as long
+/// as one of Java's producer. Clients route by the sharding key, and Java's tally reads the keys.
+pub(super) fn with_properties(
+    message: Outgoing,
+    key: &str,
+    queue: QueueId,
+    offset: u64,
+) -> Outgoing {
+    let id = format!("{:016X}{offset:016X}", queue.index());
+    message.tag("paid").key(key).sharding_key(key).property("UNIQ_KEY", id)
+}
+
+/// Writes a setting's messages to the queues of one topic.
+pub(super) fn fill(client: &Client, queues: &[QueueId], setting: &Setting) -> Ended {
     let outgoing = |message: Message| {
-        let key = String::from_utf8_lossy(message.key().unwrap_or_default()).into_owned();
-        with_key(Outgoing::new(message.payload_bytes().cloned().unwrap_or_default()), key)
+        let key = String::from_utf8_lossy(message.key().unwrap_or_default());
+        let body = Outgoing::new(message.payload_bytes().cloned().unwrap_or_default());
+        with_properties(body, &key, message.queue(), message.offset().get())
     };
     let Some(first) = queues.first() else { return Ok(()) };
     let workload = contest::workload(setting, first.topic());

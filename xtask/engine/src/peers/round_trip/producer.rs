@@ -10,7 +10,7 @@ use keylane_source::QueueId;
 
 use super::case::CALL;
 use crate::outcome::Ended;
-use crate::peers::rocketmq::{BATCH, KEYS, failed, wait_until_indexed};
+use crate::peers::rocketmq::{BATCH, KEYS, failed, wait_until_indexed, with_properties};
 use crate::peers::timed::{Timed, now_us};
 
 pub(super) const BODY_BYTES: usize = 200;
@@ -85,7 +85,8 @@ pub(super) fn write_live(
 fn message(queue: QueueId, offset: u64, prefix: &[u8]) -> Outgoing {
     let mut body = prefix.to_vec();
     body.resize(BODY_BYTES, b' ');
-    Outgoing::new(body).key(format!("key-{}", draw("key", queue, offset) % u64::from(KEYS)))
+    let key = format!("key-{}", draw("key", queue, offset) % u64::from(KEYS));
+    with_properties(Outgoing::new(body), &key, queue, offset)
 }
 
 /// A pseudo-random number that is the same in every run.
