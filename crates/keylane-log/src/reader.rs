@@ -172,5 +172,5 @@ pub(crate) fn message(queue: QueueId, offset: u64, stored: Stored) -> Message {
     if let Some(timestamp_ms) = stored.timestamp_ms {
         message = message.with_timestamp_ms(timestamp_ms);
     }
-    message
+    message.detach_if_headers_are_large()
 }

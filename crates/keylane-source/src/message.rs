@@ -222,6 +222,20 @@ impl Message {
             ..*self
         }
     }
+
+    /// [Detaches](Self::detach) a message whose headers are a large part of it.
+    ///
+    /// This is for a source whose fetch buffer also contains the encoded headers. The key and the
+    /// payload would keep that second copy alive, which [`size`](Self::size) does not count.
+    #[doc(hidden)]
+    #[must_use]
+    #[inline]
+    pub fn detach_if_headers_are_large(self) -> Self {
+        /// Typical headers are smaller. They are not worth two more allocations for each message.
+        const LARGE_FROM: usize = 512;
+        let headers = self.headers.size();
+        if headers >= LARGE_FROM && headers > self.size() / 8 { self.detach() } else { self }
+    }
 }
 
 impl fmt::Debug for Message {

@@ -84,6 +84,27 @@ fn absent_empty_and_present_come_back_as_they_went() {
 }
 
 #[test]
+fn a_message_with_large_headers_does_not_keep_its_block_alive() {
+    let folder = tempfile::tempdir().unwrap();
+    let log = Log::open(folder.path()).unwrap();
+    log.create_topic("t", 1).unwrap();
+    let producer = log.producer("t").unwrap();
+    for (header_bytes, payload_bytes) in [(100, 10), (4_000, 10), (4_000, 100_000)] {
+        let value = vec![1; header_bytes];
+        let headers: [(&[u8], Option<&[u8]>); 1] = [(b"trace", Some(&value))];
+        let payload = vec![2; payload_bytes];
+        let record = Record::new().with_key("k").with_payload(&payload).with_headers(&headers);
+        producer.send(&record).unwrap();
+    }
+
+    let messages = read_all(&mut log.source("t", "g").unwrap()).into_values().next().unwrap();
+    // A payload that is a slice of the block shares the buffer with its key.
+    let is_copied = |index: usize| messages[index].payload_bytes().unwrap().is_unique();
+    assert_eq!([0, 1, 2].map(is_copied), [false, true, false]);
+    assert_eq!(messages[1].payload(), Some(&[2; 10][..]));
+}
+
+#[test]
 fn a_committed_offset_is_found_by_the_next_consumer_and_after_opening_again() {
     let folder = tempfile::tempdir().unwrap();
     let log = Log::open(folder.path()).unwrap();

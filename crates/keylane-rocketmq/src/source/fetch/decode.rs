@@ -326,7 +326,7 @@ impl Decoder {
             timestamp_ms: Some(stored.store_timestamp_ms),
             attempts: u32::try_from(stored.reconsume_times).unwrap_or(0),
         };
-        Some(Message::from_parts(queue, offset, parts))
+        Some(Message::from_parts(queue, offset, parts).detach_if_headers_are_large())
     }
 }
 

@@ -85,6 +85,19 @@ fn what_only_the_broker_knows_becomes_a_header() {
 }
 
 #[test]
+fn a_message_with_large_properties_does_not_keep_the_response_alive() {
+    for (length, is_released) in [(100, false), (4_000, true)] {
+        let properties = format!("KEYS\u{1}k\u{2}trace\u{1}{}\u{2}", "x".repeat(length));
+        let frame = answer(0, 42, &[Written { properties, ..written(41) }]);
+        let found = found(&frame, 41, Gaps::Unconfirmed);
+        let message = &found.messages[0];
+        assert_eq!((message.key(), message.payload()), (Some(&b"k"[..]), Some(&b"withdraw 5"[..])));
+        assert_eq!(message.headers().text("trace").map(str::len), Some(length));
+        assert_eq!(frame.body.is_unique(), is_released, "{length}");
+    }
+}
+
+#[test]
 fn tags_are_compared_again() {
     let tagged = |offset, tag: &str| Written {
         properties: format!("TAGS\u{1}{tag}\u{2}"),
