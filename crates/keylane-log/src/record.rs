@@ -12,7 +12,7 @@
 //! encoding is canonical, so decoding and re-encoding a record gives the same bytes.
 
 use bytes::{Buf, BufMut, Bytes};
-use keylane_source::Headers;
+use keylane_source::{Headers, HeadersBuilder};
 
 use crate::block::Malformed;
 
@@ -132,7 +132,7 @@ impl<'a> Record<'a> {
     }
 }
 
-/// A decoded record, whose fields are slices of the block's buffer.
+/// A decoded record, whose key and payload are slices of the block's buffer.
 #[derive(Debug, Clone)]
 pub(crate) struct Stored {
     pub(crate) key: Option<Bytes>,
@@ -162,29 +162,31 @@ impl Stored {
 
 fn take_headers(body: &mut Bytes) -> Result<Headers, Malformed> {
     let count = get_varint(body)?;
-    // A header takes at least two bytes. Checking this keeps a corrupt count from causing a huge
-    // allocation.
+    // A header takes at least two bytes.
     if count == 0 || count > body.len() / 2 {
         return Err(Malformed("a record has an impossible number of headers"));
     }
-    let mut headers = Vec::with_capacity(count);
+    let mut headers = HeadersBuilder::default();
+    let mut rest = &body[..];
     for _ in 0..count {
-        let name = take_bytes(body)?;
-        let value = match get_varint(body)? {
+        let length = get_varint(&mut rest)?;
+        let name = take_slice(&mut rest, length)?;
+        let value = match get_varint(&mut rest)? {
             0 => None,
-            length => Some(take(body, length - 1)?),
+            length => Some(take_slice(&mut rest, length - 1)?),
         };
-        headers.push((name, value));
+        headers.push(name, value);
     }
-    Ok(headers.into_iter().collect())
+    body.advance(body.len() - rest.len());
+    Ok(headers.finish())
+}
+
+fn take_slice<'a>(rest: &mut &'a [u8], length: usize) -> Result<&'a [u8], Malformed> {
+    rest.split_off(..length).ok_or(Malformed("a record ends early"))
 }
 
 fn take_bytes(body: &mut Bytes) -> Result<Bytes, Malformed> {
     let length = get_varint(body)?;
-    take(body, length)
-}
-
-fn take(body: &mut Bytes, length: usize) -> Result<Bytes, Malformed> {
     if length > body.len() {
         return Err(Malformed("a record ends early"));
     }
@@ -202,7 +204,7 @@ fn put_varint(out: &mut impl BufMut, mut value: usize) {
     }
 }
 
-fn get_varint(body: &mut Bytes) -> Result<usize, Malformed> {
+fn get_varint(body: &mut impl Buf) -> Result<usize, Malformed> {
     let mut value = 0_u64;
     for shift in (0..35).step_by(7) {
         let byte = body.try_get_u8().map_err(|_| Malformed("a length ends early"))?;

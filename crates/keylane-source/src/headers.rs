@@ -15,6 +15,8 @@ use bytes::Bytes;
 
 const WORD: usize = size_of::<u64>();
 const PREFIX: usize = 2 * WORD;
+/// A builder's initial capacity, so that typical headers need no reallocation.
+const TYPICAL_BYTES: usize = 256;
 
 /// A message's headers. A name may repeat, and a value may be absent.
 ///
@@ -154,6 +156,7 @@ impl HeadersBuilder {
     pub fn push(&mut self, name: &[u8], value: Option<&[u8]>) {
         if self.count == 0 {
             self.packed.clear();
+            self.packed.reserve(TYPICAL_BYTES);
             self.packed.extend_from_slice(&[0; PREFIX]);
         }
         put_varint(&mut self.packed, name.len());

@@ -104,7 +104,8 @@ fn messages_that_librdkafka_has_destroyed_itself_are_not_destroyed_again() {
 fn messages_outlive_the_client_that_read_them() {
     let (_broker, servers) = mock_broker();
     let producer = KafkaProducer::builder(&servers).build().unwrap();
-    let headers: Headers = [("name", Some("value"))].into_iter().collect();
+    let headers = [("name", Some("value")), ("name", None), ("größe", Some(""))];
+    let headers: Headers = headers.into_iter().collect();
     let payloads = [vec![1; 5], vec![2; SEPARATE_FROM]];
     for payload in &payloads {
         producer.send(Record::to("t").key(b"key").payload(payload).headers(&headers)).unwrap();

@@ -1,7 +1,7 @@
 //! Consecutive messages of one partition, compressed with zstd. The format never leaves the process.
 
 use bytes::{Buf, BufMut, Bytes};
-use keylane_source::{Message, MessageParts, Offset, QueueId};
+use keylane_source::{Headers, HeadersBuilder, Message, MessageParts, Offset, QueueId};
 
 /// The fastest zstd level that uses entropy coding.
 const LEVEL: i32 = 1;
@@ -86,9 +86,7 @@ fn decode(rest: &mut &[u8], queue: QueueId, previous: Offset) -> Message {
         timestamp_ms: (rest.get_u8() == 1).then_some(rest.get_i64_le()),
         key: get_field(rest),
         payload: get_field(rest),
-        headers: (0..rest.get_u32_le())
-            .map(|_| (get_field(rest).unwrap_or_default(), get_field(rest)))
-            .collect(),
+        headers: get_headers(rest),
         attempts: 0,
     };
     Message::from_parts(queue, offset.expect("it was an offset"), parts)
@@ -103,7 +101,20 @@ fn put_field(out: &mut Vec<u8>, field: Option<&[u8]>) {
     out.put_slice(field.unwrap_or_default());
 }
 
+fn get_headers(rest: &mut &[u8]) -> Headers {
+    let mut headers = HeadersBuilder::default();
+    for _ in 0..rest.get_u32_le() {
+        let name = get_slice(rest).unwrap_or_default();
+        headers.push(name, get_slice(rest));
+    }
+    headers.finish()
+}
+
 fn get_field(rest: &mut &[u8]) -> Option<Bytes> {
+    get_slice(rest).map(Bytes::copy_from_slice)
+}
+
+fn get_slice<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let len = rest.get_u32_le().checked_sub(1)?;
-    rest.split_off(..len as usize).map(Bytes::copy_from_slice)
+    rest.split_off(..len as usize)
 }

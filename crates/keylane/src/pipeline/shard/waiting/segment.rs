@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::{Buf, BufMut, Bytes};
-use keylane_source::{Message, MessageParts, Offset, QueueId};
+use keylane_source::{Headers, HeadersBuilder, Message, MessageParts, Offset, QueueId};
 
 use super::{Resident, Size};
 use crate::pipeline::in_memory;
@@ -194,9 +194,7 @@ fn decode(blob: &mut &[u8], run: &Run, base: Instant, last: &mut Option<Tenant>)
     let parts = MessageParts {
         key: get_field(blob),
         payload: get_field(blob),
-        headers: (0..blob.get_u64_le())
-            .map(|_| (get_field(blob).unwrap_or_default(), get_field(blob)))
-            .collect(),
+        headers: get_headers(blob),
         timestamp_ms: (blob.get_u8() == 1).then(|| blob.get_i64_le()),
         attempts: blob.get_u32_le(),
     };
@@ -209,7 +207,20 @@ fn put_field(blob: &mut Vec<u8>, field: Option<&[u8]>) {
     blob.put_slice(field.unwrap_or_default());
 }
 
+fn get_headers(blob: &mut &[u8]) -> Headers {
+    let mut headers = HeadersBuilder::default();
+    for _ in 0..blob.get_u64_le() {
+        let name = get_slice(blob).unwrap_or_default();
+        headers.push(name, get_slice(blob));
+    }
+    headers.finish()
+}
+
 fn get_field(blob: &mut &[u8]) -> Option<Bytes> {
+    get_slice(blob).map(Bytes::copy_from_slice)
+}
+
+fn get_slice<'a>(blob: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = in_memory(blob.get_u64_le().checked_sub(1)?);
-    blob.split_off(..length).map(Bytes::copy_from_slice)
+    blob.split_off(..length)
 }
