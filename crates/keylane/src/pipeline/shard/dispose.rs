@@ -51,7 +51,7 @@ impl Shard {
                 self.lanes.release(&held);
             }
             Verdict::Stale => {
-                debug_assert!(!held.epoch.is_open(), "only a fenced epoch sets no bit");
+                debug_assert!(!held.epoch.phase().counts_results(), "a stale result sets no bit");
                 self.finish_one(&held, out);
                 self.lanes.release(&held);
             }

@@ -116,9 +116,9 @@ struct FinishedCounters {
 #[repr(u8)]
 pub(crate) enum Phase {
     Open = 0,
-    /// The queue's lock or lease expired before it was renewed. This is not final: if the broker
-    /// proves that the lease was continuous, the epoch moves on to `Closing`, and its results are
-    /// committed. Otherwise it is fenced.
+    /// The queue's lock or lease expired before it was renewed. After a lock, the epoch is fenced.
+    /// After a lease, it can still move on to `Closing` and commit its results: if a revocation is
+    /// pending, or the broker proves that the lease was continuous.
     Expired = 1,
     /// Running calls are awaited, and their results can still be committed.
     Closing = 2,
@@ -127,6 +127,15 @@ pub(crate) enum Phase {
 }
 
 impl Phase {
+    fn from_bits(bits: u8) -> Self {
+        match bits {
+            0 => Self::Open,
+            1 => Self::Expired,
+            2 => Self::Closing,
+            _ => Self::Fenced,
+        }
+    }
+
     /// Returns whether a call may start, provided that the lease is valid.
     pub(crate) fn starts_calls(self) -> bool {
         match self {
@@ -145,7 +154,8 @@ impl Phase {
     }
 
     /// Returns whether a running call's result finishes its messages, so that a commit can pass
-    /// them. Otherwise the result is stale, and the call may be aborted.
+    /// them. Otherwise the result is stale, and the call may be aborted. In any phase, a result does
+    /// not count if its listener has seen that the queue was lost: see `Verdict::unless_lost`.
     pub(crate) fn counts_results(self) -> bool {
         match self {
             Self::Open | Self::Expired | Self::Closing => true,
@@ -190,17 +200,12 @@ impl Epoch {
     }
 
     pub(crate) fn phase(&self) -> Phase {
-        match self.phase.load(Ordering::Acquire) {
-            0 => Phase::Open,
-            1 => Phase::Expired,
-            2 => Phase::Closing,
-            _ => Phase::Fenced,
-        }
+        Phase::from_bits(self.phase.load(Ordering::Acquire))
     }
 
     /// Returns whether the phase allows calls to start. This does not check the lease.
     pub(crate) fn is_open(&self) -> bool {
-        self.phase.load(Ordering::Relaxed) == Phase::Open as u8
+        Phase::from_bits(self.phase.load(Ordering::Relaxed)).starts_calls()
     }
 
     /// Advances to `phase`, unless the epoch is already in a later phase.
