@@ -86,7 +86,9 @@ fn assert_status_is_shown(apache: &Apache, stage: &Stage) {
         assert_eq!(status.matches(part).count(), 4, "{status}");
     }
     let progress = apache.mqadmin(&["consumerProgress", "-g", &stage.group, "-s", "true"]);
-    assert_eq!(progress.matches(" keylane ").count(), 4, "{progress}");
+    // `mqadmin` shows a queue's owner as the part of its client id before the first `@`.
+    let host = id.split('@').next().unwrap();
+    assert_eq!(progress.matches(&format!(" {host} ")).count(), 4, "{progress}");
     let analysis = apache.mqadmin(&["consumerStatus", "-g", &stage.group]);
     assert!(
         analysis.contains("Same subscription") && !analysis.contains("command failed"),
