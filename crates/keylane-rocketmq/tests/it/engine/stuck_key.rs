@@ -169,6 +169,12 @@ fn a_new_master_repeats_only_recent_work() {
     apache.kill_process(apache.brokers()[&old]);
     until_replaced(&old);
     group.catch_up();
-    let _member = group.deploy(member);
+    // The new master was the master before the switch, so it may still hold the first member's
+    // locks, and refuse to restore this member's. A pull can overtake that refusal. The stop then
+    // finds its locks lost, and cannot commit.
+    let report = member.stop_gracefully(STOP).unwrap();
+    let mut locked = report.queues.iter().filter(|queue| queue.not_read.is_none());
+    assert!(locked.all(|queue| queue.redelivered == 0), "{report}");
+    let _member = group.start();
     group.assert_repeats_since(failed_at - RECENT, "a deploy after a failover");
 }
