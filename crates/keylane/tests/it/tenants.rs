@@ -14,6 +14,7 @@ use crate::support::*;
 mod batches;
 mod departed;
 mod restarts;
+mod short_outage;
 
 fn keys(tenant: &'static str, count: u64) -> impl Iterator<Item = String> {
     (0..count).map(move |key| format!("{tenant}/{key}"))

@@ -21,7 +21,7 @@ use super::evidence::Evidence;
 use crate::config::CircuitBreaker;
 use crate::metrics::BreakerState;
 use crate::observer::Event;
-use crate::pipeline::shared::failure::Exhaustion;
+use crate::pipeline::shared::failure::{Exhaustion, Suspicion};
 
 /// The first delay between probes.
 const PROBE_FIRST: Duration = Duration::from_millis(1);
@@ -56,6 +56,25 @@ struct Streak {
     spans_keys: bool,
 }
 
+/// An outage that ended without opening the breaker.
+#[derive(Debug)]
+struct ShortOutage {
+    /// From the first failure to the start of the call that succeeded.
+    period: Range<Instant>,
+    /// When that call returned.
+    ended_at: Instant,
+}
+
+impl ShortOutage {
+    /// Returns whether a message first failed during this outage, and has not failed since its end.
+    ///
+    /// A later failure usually makes the message a suspect, but not if it has a tenant whose own
+    /// calls never succeed. Such a message must still reach `give_up_after`.
+    fn explains(&self, first_failure: Instant, last_failure: Option<Instant>) -> bool {
+        self.period.contains(&first_failure) && last_failure.is_none_or(|at| at <= self.ended_at)
+    }
+}
+
 /// The calls that are running at the time of a failure.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ConcurrentCalls {
@@ -77,8 +96,8 @@ pub(super) struct Breaker {
     closed_at: Option<Instant>,
     /// The total length of the open periods that have ended.
     past_open_time: Duration,
-    /// The period of the last outage that ended without opening the breaker.
-    short_outage: Option<Range<Instant>>,
+    /// The latest of the outages that ended without opening the breaker.
+    short_outage: Option<ShortOutage>,
     /// The start of an outage that may still be going on: the open breaker was
     /// [reset](Self::reset), and no later call has succeeded.
     unresolved_outage: Option<Instant>,
@@ -228,7 +247,8 @@ impl Breaker {
             State::Closed(Some(streak))
                 if streak.spans_keys && started >= streak.since + OUTAGE_MIN =>
             {
-                self.short_outage = Some(streak.since..started);
+                self.short_outage =
+                    Some(ShortOutage { period: streak.since..started, ended_at: now });
                 self.state = State::Closed(None);
             }
             state => *state = State::Closed(None),
@@ -308,17 +328,18 @@ impl Breaker {
         self.evidence.has_worked_since(first_failure)
     }
 
-    /// Decides what happens to a message that has no retries left. `first_failure` is `None` for a
-    /// suspect, a message that has failed while the service was working.
+    /// Decides what happens to a message that has no retries left.
     pub(super) fn judge(
         &mut self,
-        first_failure: Option<Instant>,
+        blame: &Suspicion,
         latency: Duration,
         now: Instant,
     ) -> Exhaustion {
+        let first_failure = blame.first_failure.filter(|_| !blame.is_suspect);
+        let explains = |outage: &ShortOutage, at| outage.explains(at, blame.last_failure);
         let (streak, failed_at) = match (&self.state, first_failure) {
             (State::Open { .. }, _) => return Exhaustion::Excused,
-            (_, Some(at)) if self.short_outage.as_ref().is_some_and(|it| it.contains(&at)) => {
+            (_, Some(at)) if self.short_outage.as_ref().is_some_and(|it| explains(it, at)) => {
                 return Exhaustion::Excused;
             }
             (State::Closed(streak), Some(at)) if !self.worked_since(at) => (streak.as_ref(), at),

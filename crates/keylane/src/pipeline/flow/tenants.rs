@@ -29,7 +29,7 @@ use super::rules::Rules;
 use crate::config::{Config, Effect, Limits, Rate, Rule, Tenants};
 use crate::control::{TenantStatus, TenantUsage};
 use crate::observer::Event;
-use crate::pipeline::shared::failure::Exhaustion;
+use crate::pipeline::shared::failure::{Exhaustion, Suspicion};
 use crate::pipeline::shared::tenant::{Tenant, TenantId, id_hasher};
 
 mod account;
@@ -373,13 +373,8 @@ impl TenantTable {
     }
 
     /// Applies [`Breaker::judge`](super::breaker::Breaker::judge) with the tenant's breaker.
-    pub(super) fn judge(
-        &self,
-        tenant: &Tenant,
-        first_failure: Option<Instant>,
-        now: Instant,
-    ) -> Exhaustion {
-        self.update(tenant, now, |account, _, now| account.judge(first_failure, now))
+    pub(super) fn judge(&self, tenant: &Tenant, blame: &Suspicion, now: Instant) -> Exhaustion {
+        self.update(tenant, now, |account, _, now| account.judge(blame, now))
     }
 
     pub(super) fn set_rules(&self, rules: &Arc<Rules>, now: Instant) {

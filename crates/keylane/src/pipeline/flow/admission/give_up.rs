@@ -75,10 +75,9 @@ impl Flow {
 
     fn check_breakers(&self, state: &mut State, tag: &Tag, seen: &View) -> Exhaustion {
         let blame = tag.failure().suspicion();
-        let first_failure = blame.first_failure.filter(|_| !blame.is_suspect);
         let exhaustion = match state.limiter.breaker_mut() {
             Some(breaker) if breaker.openings != seen.openings => Exhaustion::Excused,
-            Some(breaker) => breaker.judge(first_failure, state.latency.mean(), state.now),
+            Some(breaker) => breaker.judge(&blame, state.latency.mean(), state.now),
             None => Exhaustion::Confirmed,
         };
         let Some((table, tenant)) = self.tenants.as_ref().zip(tag.tenant()) else {
@@ -86,10 +85,10 @@ impl Flow {
         };
         if exhaustion != Exhaustion::Confirmed || blame.is_abandoned {
             exhaustion
-        } else if first_failure.is_some() && self.is_refund_due(tag) {
+        } else if blame.first_failure.is_some() && !blame.is_suspect && self.is_refund_due(tag) {
             Exhaustion::Excused
         } else {
-            table.judge(tenant, first_failure, state.now)
+            table.judge(tenant, &blame, state.now)
         }
     }
 

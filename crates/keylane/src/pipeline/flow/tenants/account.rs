@@ -17,7 +17,7 @@ use crate::pipeline::flow::breaker::Breaker;
 use crate::pipeline::flow::limiter::{Limiter, Taken};
 use crate::pipeline::flow::report::{Attribution, CallReport};
 use crate::pipeline::flow::rules::Rules;
-use crate::pipeline::shared::failure::Exhaustion;
+use crate::pipeline::shared::failure::{Exhaustion, Suspicion};
 use crate::pipeline::shared::tenant::Tenant;
 use crate::report::ShownKey;
 
@@ -542,9 +542,9 @@ impl Account {
         }
     }
 
-    pub(super) fn judge(&mut self, first_failure: Option<Instant>, now: Instant) -> Exhaustion {
+    pub(super) fn judge(&mut self, blame: &Suspicion, now: Instant) -> Exhaustion {
         let latency = self.occupant().mean.unwrap_or_default();
-        self.breaker().map_or(Exhaustion::Confirmed, |it| it.judge(first_failure, latency, now))
+        self.breaker().map_or(Exhaustion::Confirmed, |it| it.judge(blame, latency, now))
     }
 
     pub(super) fn has_opened_since(&self, since: Instant) -> bool {
