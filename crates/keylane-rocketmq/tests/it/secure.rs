@@ -2,6 +2,8 @@
 //! need a secured one: `cargo xtask brokers up rocketmq --secure` prints the variables to set.
 #![cfg(feature = "tls")]
 
+use std::fs::File;
+use std::path::Path;
 use std::time::Duration;
 
 use keylane_rocketmq::{Access, Client, Config, Tls};
@@ -86,6 +88,11 @@ fn user(real: &Real, name: &str, allowed: &[(String, &str)]) -> Access {
                 account = account.with(field, permissions);
             }
         }
+        // This broker rewrites its file of accounts without a lock, so concurrent requests can lose
+        // an account. Use a file lock, because nextest runs each test in its own process.
+        let turn = Path::new(env!("CARGO_TARGET_TMPDIR")).join("accounts.lock");
+        let turn = File::create(turn).unwrap();
+        turn.lock().unwrap();
         real.ask(&account)
     } else {
         let user = json!({"username": name, "password": "12345678", "userType": "Normal"});
