@@ -4,6 +4,7 @@ use super::*;
 
 /// Two tenants fail with their only messages. A third one succeeds 200 ms later, after which
 /// the first two fail again unless `is_over`. Returns the number of dead letters.
+#[expect(clippy::disallowed_methods, reason = "the length of the outage is the subject")]
 fn dead_letters_after_a_short_outage(kind: Kind, policy: FailurePolicy, is_over: bool) -> u64 {
     let (rig, has_worked) = (Rig::with_queues(1), Latch::new());
     let builder = rig.builder().failure(policy).dead_letters(Letters::default());
