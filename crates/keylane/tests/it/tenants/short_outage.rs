@@ -17,6 +17,7 @@ fn dead_letters_after_a_short_outage(kind: Kind, policy: FailurePolicy, is_over:
         if it.offset == 2 || (is_over && is_late.is_open()) { Step::Done } else { Step::Fail }
     });
     rig.produce_all(q(0), keys("a", 1).chain(keys("b", 1)));
+    eventually("both calls", || (0..2).all(|offset| rig.attempts(q(0), offset) > 0));
     eventually("both failures", || consumer.metrics().failed >= 2);
     std::thread::sleep(200 * MS); // A shorter series of failures is not an outage.
     rig.produce_all(q(0), keys("up", 1));
