@@ -60,13 +60,13 @@ impl Member {
             Incoming::Sampled { queue, found } => self.handle_sample(queue, found, now),
             Incoming::Pulled { queue, generation, sent, spent, answer } => {
                 if let Some((permit, transfer)) = spent {
-                    self.fetcher.release(queue, permit, transfer, now);
+                    self.release_permit(queue, permit, transfer, now);
                 }
                 self.handle_pull(queue, generation, sent, answer, now);
             }
             Incoming::WindowPulled { queue, generation, pull, spent, answer } => {
                 if let Some((permit, transfer)) = spent {
-                    self.fetcher.release(queue, permit, transfer, now);
+                    self.release_permit(queue, permit, transfer, now);
                 }
                 self.handle_window_pull(queue, generation, pull, answer, now);
             }

@@ -87,18 +87,6 @@ impl Fetcher {
         self.budgets.entry(queue.broker()).or_insert_with(|| Budget::new(self.call_timeout))
     }
 
-    /// Returns the slots of a completed pull to its broker's budget.
-    pub(super) fn release(
-        &mut self,
-        queue: QueueId,
-        permit: Permit,
-        transfer: Transfer,
-        now: Instant,
-    ) {
-        self.backlog_pulls -= 1;
-        self.budget(queue).release(permit, transfer, now);
-    }
-
     /// Returns whether the link to the queue's broker has recently been slow.
     fn is_slow(&self, queue: QueueId, now: Instant) -> bool {
         self.budgets.get(&queue.broker()).is_some_and(|budget| budget.is_slow(now))
@@ -192,6 +180,20 @@ impl Member {
         let permit = self.fetcher.budget(id).take(line, bytes);
         self.fetcher.backlog_pulls += 1;
         self.send_pull(id, plan, Some(permit), now);
+    }
+
+    /// Returns the slots of a completed pull to its broker's budget.
+    pub(super) fn release_permit(
+        &mut self,
+        id: QueueId,
+        permit: Permit,
+        transfer: Transfer,
+        now: Instant,
+    ) {
+        self.fetcher.backlog_pulls -= 1;
+        let budget = self.fetcher.budget(id);
+        budget.set_proxy_round_trip(self.group.proxy_round_trip(id));
+        budget.release(permit, transfer, now);
     }
 
     /// Scans for lagging queues that deliver nothing. A queue with an error is reported already.

@@ -347,6 +347,11 @@ impl Group {
         self.brokers.get(address).is_some_and(|broker| broker.proxy.is_some())
     }
 
+    /// Returns the round-trip time to the proxy through which the queue is read, if it is known.
+    pub(crate) fn proxy_round_trip(&self, queue: QueueId) -> Option<Duration> {
+        self.brokers.get(self.master_of(queue)?)?.proxy.as_ref()?.round_trip()
+    }
+
     fn proxy(&mut self, address: &str) -> Option<&mut Proxy> {
         self.brokers.get_mut(address)?.proxy.as_mut()
     }
@@ -354,7 +359,9 @@ impl Group {
     /// Handles the result of a [`Step::PollMembers`]. A failure is ignored, because the next
     /// heartbeat or rebalance detects the problem.
     pub(crate) fn members_polled(&mut self, address: &str, list: Option<&[String]>, now: Instant) {
-        self.proxy(address).into_iter().for_each(Proxy::end_poll);
+        if let Some(proxy) = self.proxy(address) {
+            proxy.end_poll(list.is_some(), now);
+        }
         if list.is_some_and(|list| self.proxy(address).is_some_and(|p| p.update_members(list))) {
             self.notified(now);
         }

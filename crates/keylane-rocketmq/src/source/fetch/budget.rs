@@ -9,6 +9,10 @@
 //!
 //! The budget follows the *queuing delay*, which is a response time minus the *base*: the response
 //! time without queuing. A distant or slow broker has a high base, and keeps its budget.
+//!
+//! Members that share a link measure different bases, so their budgets need not become equal.
+//! Through a proxy, each pull has its own connection, so the largest budgets then take most of the
+//! link. A *ceiling* prevents that: it depends only on the response time, which all members share.
 
 use std::collections::{HashSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -86,6 +90,8 @@ pub(super) struct Budget {
     /// Bounds the base, which would otherwise rise without end among members that each mistake the
     /// others' queuing for distance.
     base_max: Duration,
+    /// Whether the pulls go through a proxy whose distance cannot explain a slow response.
+    has_near_proxy: bool,
     slow_until: Option<Instant>,
     last_response_at: Option<Instant>,
 }
@@ -104,9 +110,15 @@ impl Budget {
             delay_max: DELAY_MAX.min(timeout / 5),
             base: timeout / 5 * 2,
             base_max: timeout / 5 * 2,
+            has_near_proxy: false,
             slow_until: None,
             last_response_at: None,
         }
+    }
+
+    /// Sets the response time of a small request to the broker's proxy, if one is known.
+    pub(super) fn set_proxy_round_trip(&mut self, round_trip: Option<Duration>) {
+        self.has_near_proxy = round_trip.is_some_and(|it| it < self.delay_max / 4);
     }
 
     /// Puts the queue in line, unless it is waiting already.
@@ -181,6 +193,18 @@ impl Budget {
         } else if delay < self.delay_max / 2 && was_binding {
             self.limit = (self.limit + slots_for(bytes)).min(SLOTS_MAX);
         }
+        if self.has_near_proxy {
+            self.limit = self.limit.min(self.ceiling(took));
+        }
+    }
+
+    /// Returns the ceiling for a response time. It falls from the largest budget at the highest
+    /// base, to the smallest at the time from which no member's budget can grow.
+    fn ceiling(&self, took: Duration) -> usize {
+        let range = self.delay_max / 2;
+        let left = (self.base_max + range).saturating_sub(took).min(range);
+        let slots = SLOTS_MAX as u128 * left.as_nanos() / range.as_nanos().max(1);
+        usize::try_from(slots).unwrap_or(SLOTS_MAX).max(PULL_SLOTS_MAX)
     }
 
     /// Returns whether a recent response was slow, so that other requests should not wait behind

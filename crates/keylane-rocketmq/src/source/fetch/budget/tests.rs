@@ -27,6 +27,7 @@ struct Link {
     now: Instant,
     free_at: Instant,
     response_bytes: usize,
+    has_proxy: bool,
 }
 
 #[derive(Debug)]
@@ -35,18 +36,34 @@ struct Measured {
     utilization: f64,
     slowest: Duration,
     pulls_in_flight: usize,
+    /// The number of responses of the member that has received the fewest.
+    fewest_responses: usize,
+}
+
+fn lagging_member() -> Budget {
+    let mut budget = Budget::new(TIMEOUT);
+    for index in 0..32 {
+        budget.request(queue(index), Line::Lagging);
+    }
+    budget
 }
 
 impl Link {
     fn new(members: usize, response_bytes: usize) -> Self {
-        let mut budgets: Vec<Budget> = (0..members).map(|_| Budget::new(TIMEOUT)).collect();
-        for budget in &mut budgets {
-            for index in 0..32 {
-                budget.request(queue(index), Line::Lagging);
-            }
-        }
+        let budgets = (0..members).map(|_| lagging_member()).collect();
         let now = Instant::now();
-        Self { budgets, pulls: VecDeque::new(), now, free_at: now, response_bytes }
+        Self {
+            budgets,
+            pulls: VecDeque::new(),
+            now,
+            free_at: now,
+            response_bytes,
+            has_proxy: false,
+        }
+    }
+
+    fn through_proxy(members: usize) -> Self {
+        Self { has_proxy: true, ..Self::new(members, PAGE) }
     }
 
     fn run(&mut self, seconds: u32, megabits: f64, round_trip: Duration) -> Measured {
@@ -54,8 +71,10 @@ impl Link {
         let start = self.now;
         let mut busy = Duration::ZERO;
         let mut slowest = Duration::ZERO;
+        let mut responses = vec![0; self.budgets.len()];
         loop {
             for (member, budget) in self.budgets.iter_mut().enumerate() {
+                budget.set_proxy_round_trip(self.has_proxy.then_some(round_trip));
                 while let Some((queue, line)) = budget.next_in_line() {
                     let permit = budget.take(line, Some(self.response_bytes));
                     self.free_at = self.free_at.max(self.now + round_trip) + transfer;
@@ -66,7 +85,9 @@ impl Link {
             }
             if self.now >= start + seconds * 1_000 * MS {
                 let utilization = busy.div_duration_f64(self.now - start);
-                return Measured { utilization, slowest, pulls_in_flight: self.pulls.len() };
+                let fewest_responses = responses.into_iter().min().unwrap();
+                let pulls_in_flight = self.pulls.len();
+                return Measured { utilization, slowest, pulls_in_flight, fewest_responses };
             }
             let pull = self.pulls.pop_front().unwrap();
             self.now = pull.arrives;
@@ -74,6 +95,7 @@ impl Link {
             let received = Transfer::Received { bytes: self.response_bytes, took };
             self.budgets[pull.member].release(pull.permit, received, self.now);
             assert!(self.budgets[pull.member].line_moved_at(pull.queue).is_some());
+            responses[pull.member] += 1;
             busy += transfer;
             slowest = slowest.max(took);
         }
@@ -89,6 +111,33 @@ fn a_narrow_link_is_filled_and_no_response_nears_the_timeout() {
             assert!(measured.utilization > 0.95, "{case}");
             assert!(measured.slowest < TIMEOUT * 3 / 4, "{case}");
         }
+    }
+}
+
+#[test]
+fn no_member_starves_on_a_shared_link_to_a_proxy() {
+    for (members, megabits) in [(3, 18.0), (5, 30.0), (10, 30.0), (10, 60.0), (10, 100.0)] {
+        for seconds_between_joins in [0, 1, 2, 5] {
+            let mut link = Link::through_proxy(1);
+            for _ in 1..members {
+                link.run(seconds_between_joins, megabits, 30 * MS);
+                link.budgets.push(lagging_member());
+            }
+            link.run(30, megabits, 30 * MS);
+            let measured = link.run(400, megabits, 30 * MS);
+            let case = format!("{members} on {megabits}, {seconds_between_joins} s: {measured:?}");
+            assert!(measured.fewest_responses >= 10 * 32, "no turn for each queue in 40 s: {case}");
+            assert!(measured.utilization > 0.95, "{case}");
+        }
+    }
+}
+
+#[test]
+fn a_distant_proxy_has_no_ceiling() {
+    for (megabits, round_trip) in [(10.0, 1_500 * MS), (WIDE, 2_200 * MS)] {
+        let direct = Link::new(1, PAGE).run(120, megabits, round_trip);
+        let proxied = Link::through_proxy(1).run(120, megabits, round_trip);
+        assert_eq!(proxied.fewest_responses, direct.fewest_responses, "{round_trip:?}");
     }
 }
 
