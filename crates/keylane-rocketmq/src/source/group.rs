@@ -356,7 +356,7 @@ impl Group {
         self.brokers.get_mut(address)?.proxy.as_mut()
     }
 
-    /// Handles the result of a [`Step::PollMembers`]. A failure is ignored, because the next
+    /// Handles the result of a [`Step::PollMembers`]. A failure is not reported, because the next
     /// heartbeat or rebalance detects the problem.
     pub(crate) fn members_polled(&mut self, address: &str, list: Option<&[String]>, now: Instant) {
         if let Some(proxy) = self.proxy(address) {

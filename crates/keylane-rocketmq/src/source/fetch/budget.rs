@@ -12,7 +12,8 @@
 //!
 //! Members that share a link measure different bases, so their budgets need not become equal.
 //! Through a proxy, each pull has its own connection, so the largest budgets then take most of the
-//! link. A *ceiling* prevents that: it depends only on the response time, which all members share.
+//! link. If the proxy is near, a *ceiling* therefore limits the budget, even at a slow broker. It
+//! depends only on the response time, which is the same for all members' responses of one size.
 
 use std::collections::{HashSet, VecDeque};
 use std::time::{Duration, Instant};

@@ -27,6 +27,7 @@ struct Link {
     now: Instant,
     free_at: Instant,
     response_bytes: usize,
+    /// Small requests to the proxy take one round trip, as if the link had fair queuing.
     has_proxy: bool,
 }
 
