@@ -87,6 +87,9 @@ impl EngineOptions {
             let identity = routing.identity(message, key);
             (*identity != *key).then(|| identity.into_owned())
         });
+        if self.routing.source_key.is_some() {
+            builder = builder.keep_queue_lanes();
+        }
         let former = Routing { identity_version: IdentityVersion::V1, ..(*self.routing).clone() };
         builder = builder.former_order_by(former.fingerprint(), move |message, key| {
             Some(former.identity(message, key).into_owned())

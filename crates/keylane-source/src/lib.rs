@@ -55,6 +55,7 @@ mod headers;
 pub mod hold_back;
 mod lock;
 mod message;
+mod order;
 #[doc(hidden)]
 pub mod origin;
 mod output;
@@ -74,6 +75,7 @@ pub use event::{Committed, EndOffset, Fetch, ResetCause, SourceEvent};
 pub use headers::{Headers, HeadersBuilder, HeadersIter};
 pub use lock::{LockReply, LockTag, QueueLocks};
 pub use message::{Message, MessageParts};
+pub use order::{DefaultOrder, Lane};
 pub use output::{Output, OutputCheck, Transactions};
 pub use position::{Offset, Position, Watermark};
 pub use queue::QueueId;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::{
-    Message, MessageTracer, Position, QueueId, QueueLocks, SourceError, SourceEvent, Transactions,
-    Watermark,
+    DefaultOrder, Message, MessageTracer, Position, QueueId, QueueLocks, SourceError, SourceEvent,
+    Transactions, Watermark,
 };
 
 /// The engine's interface to a message broker.
@@ -86,6 +86,13 @@ pub trait Source: Send {
     /// The start position of a new group, unless the consumer sets one. Default: the first message.
     fn default_start(&self) -> SeekTo {
         SeekTo::Earliest
+    }
+
+    /// Returns how messages are ordered, unless the consumer sets `route_by` or `order_by`. The
+    /// engine calls this once, before the first poll. Default: `None`, which orders them by the
+    /// bytes of their keys.
+    fn default_order(&self) -> Option<Arc<dyn DefaultOrder>> {
+        None
     }
 
     /// Returns whether a consumer that stops at the end of its queues may stop now. It may stop if
@@ -256,6 +263,9 @@ impl<S: Source + ?Sized> Source for Box<S> {
     }
     fn default_start(&self) -> SeekTo {
         (**self).default_start()
+    }
+    fn default_order(&self) -> Option<Arc<dyn DefaultOrder>> {
+        (**self).default_order()
     }
     fn confirm_end(&mut self) -> Result<bool, SourceError> {
         (**self).confirm_end()

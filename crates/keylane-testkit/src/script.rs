@@ -189,6 +189,10 @@ impl Source for ScriptedSource {
         Some(self.member.shared.state.lock().queue(queue).begin)
     }
 
+    fn default_order(&self) -> Option<Arc<dyn keylane_source::DefaultOrder>> {
+        self.member.shared.state.lock().default_order.as_ref().map(|order| Arc::clone(&order.0))
+    }
+
     fn metadata_max(&self) -> usize {
         self.member.shared.state.lock().metadata_max
     }

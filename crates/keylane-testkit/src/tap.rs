@@ -231,6 +231,10 @@ impl<S: Source, T: Tap> Source for Tapped<S, T> {
         self.0.source.default_start()
     }
 
+    fn default_order(&self) -> Option<Arc<dyn keylane_source::DefaultOrder>> {
+        self.0.source.default_order()
+    }
+
     fn confirm_end(&mut self) -> Result<bool, SourceError> {
         self.0.source.confirm_end()
     }

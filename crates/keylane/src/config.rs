@@ -16,6 +16,7 @@ use crate::pipeline::{Isolation, SLICE};
 mod crashes;
 mod failure;
 mod flow;
+mod order;
 mod rules;
 mod tenants;
 
@@ -23,6 +24,7 @@ pub use crashes::CrashIsolation;
 pub use failure::{Exhausted, FailurePolicy, Refused};
 pub use flow::{Adaptive, CircuitBreaker, DeadLetterBudget, Rate};
 pub(crate) use flow::{Ceiling, FlowConfig};
+pub(crate) use order::FormerOrder;
 pub(crate) use rules::is_of_topic;
 pub use rules::{Effect, Rule, Subject, Until};
 pub use tenants::{Limits, Tenants};
@@ -172,6 +174,10 @@ pub(crate) struct Config {
     pub(crate) order_by: Option<(u32, OrderBy)>,
     /// An earlier `order_by` function and its version, used only to read older commit metadata.
     pub(crate) former_order_by: Option<(u32, OrderBy)>,
+    /// The source's default order, if it applies. Set at startup.
+    pub(crate) default_order: Option<Arc<dyn keylane_source::DefaultOrder>>,
+    /// Whether the default order's queue lanes apply although `order_by` is set.
+    pub(crate) keeps_queue_lanes: bool,
     pub(crate) route_threads: Option<usize>,
     pub(crate) barrier: Option<IsBarrier>,
     pub(crate) newest_per_key: Option<IsState>,
@@ -237,6 +243,8 @@ impl Default for Config {
             route_by: None,
             order_by: None,
             former_order_by: None,
+            default_order: None,
+            keeps_queue_lanes: false,
             route_threads: None,
             barrier: None,
             newest_per_key: None,
@@ -411,32 +419,6 @@ impl Config {
     /// Returns whether parked messages are excluded from the in-flight count.
     pub(crate) fn parks(&self) -> bool {
         self.mode == Mode::KeySharded && (!self.in_flight_is_explicit || self.spill.is_some())
-    }
-
-    /// Returns the code by which commit metadata records how keys are derived, or `None` if the
-    /// mode has no routing keys.
-    pub(crate) fn routing(&self) -> Option<u64> {
-        self.routing_under(self.order_by.as_ref().map(|(version, _)| *version))
-    }
-
-    /// Returns the previous `order_by` function, if the `routing` code shows that this function
-    /// derived the metadata's keys.
-    pub(crate) fn former_order(&self, routing: u64) -> Option<&OrderBy> {
-        let (version, order) = self.former_order_by.as_ref()?;
-        let routing = Some(routing);
-        (routing != self.routing() && routing == self.routing_under(Some(*version)))
-            .then_some(order)
-    }
-
-    fn routing_under(&self, order_version: Option<u32>) -> Option<u64> {
-        let no_key = match self.no_key {
-            NoKey::OneLane => 0,
-            NoKey::ByQueue => 2,
-            NoKey::Spread => 4,
-        };
-        let order = order_version.map_or(0, |version| 8 | u64::from(version) << 4);
-        (self.mode == Mode::KeySharded)
-            .then_some(order | no_key | u64::from(self.route_by.is_some()))
     }
 
     /// Recomputes the defaults that depend on `shards`, `batch_max` and the byte budget.

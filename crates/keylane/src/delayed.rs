@@ -233,6 +233,10 @@ impl<S: Source> Source for Delayed<S> {
         self.source.default_start()
     }
 
+    fn default_order(&self) -> Option<Arc<dyn keylane_source::DefaultOrder>> {
+        self.source.default_order()
+    }
+
     fn confirm_end(&mut self) -> Result<bool, SourceError> {
         self.source.confirm_end()
     }

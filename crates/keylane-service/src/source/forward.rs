@@ -20,6 +20,10 @@ macro_rules! forward_source {
             self.$source.default_start()
         }
 
+        fn default_order(&self) -> Option<std::sync::Arc<dyn keylane::source::DefaultOrder>> {
+            self.$source.default_order()
+        }
+
         fn confirm_end(&mut self) -> Result<bool, keylane::source::SourceError> {
             self.$source.confirm_end()
         }

@@ -218,6 +218,10 @@ impl Source for Gated {
         self.source.default_start()
     }
 
+    fn default_order(&self) -> Option<Arc<dyn keylane::source::DefaultOrder>> {
+        self.source.default_order()
+    }
+
     fn revoke_time(&mut self, wanted: Duration) -> Duration {
         self.source.revoke_time(wanted)
     }

@@ -391,6 +391,12 @@ impl Script {
         self.shared.change(|state| state.metadata_max = characters);
     }
 
+    /// Sets the source's default order, for the consumers that start from now on.
+    pub fn set_default_order(&self, order: impl keylane_source::DefaultOrder + 'static) {
+        let order = super::plan::Order(Arc::new(order));
+        self.shared.change(|state| state.default_order = Some(order));
+    }
+
     /// Holds every later commit until the test completes it.
     pub fn hold_commits(&self) {
         self.shared.change(|state| state.commits_held = true);

@@ -34,3 +34,12 @@ pub struct Stored {
     /// The commit metadata.
     pub metadata: String,
 }
+
+/// The source's default order.
+pub(super) struct Order(pub(super) std::sync::Arc<dyn keylane_source::DefaultOrder>);
+
+impl std::fmt::Debug for Order {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Order").field(&self.0.version()).finish()
+    }
+}

@@ -13,7 +13,7 @@ use keylane_source::{
 };
 
 use super::call::Call;
-use super::plan::{CommitAnswer, LockAnswer, Stored};
+use super::plan::{CommitAnswer, LockAnswer, Order, Stored};
 
 /// The state of a script: see [`Script::wait_until`](super::Script::wait_until).
 #[derive(Debug, Default)]
@@ -29,6 +29,7 @@ pub struct ScriptState {
     pub(super) commits_held: bool,
     pub(super) commit_delay_polls: u64,
     pub(super) metadata_max: usize,
+    pub(super) default_order: Option<Order>,
     pub(super) lock_lease: Option<Duration>,
     pub(super) close_error: Option<SourceError>,
     pub(super) recycled: Vec<usize>,

@@ -105,6 +105,7 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
                  not a failed attempt"
             );
         }
+        self.config.adopt_default_order(self.source.default_order());
         let factory = factory.with_tracer(self.source.tracer());
         Consumer::start(Box::new(self.source), self.config, self.sink, factory)
     }

@@ -17,7 +17,8 @@ use crate::outcome::BoxError;
 /// These options exist only with per-key ordering.
 impl<S: Source + 'static> ConsumerBuilder<S> {
     /// Sets a function that derives a message's routing key, which is used instead of the message's
-    /// own key. `None` means that the message has no key.
+    /// own key and of the source's [default order](Source::default_order). `None` means that the
+    /// message has no key.
     ///
     /// The function must always return the same key for the same message. The thread that polls the
     /// source runs it or [waits for it](Self::route_threads), so it must not block or use the
@@ -55,7 +56,8 @@ impl<S: Source + 'static> ConsumerBuilder<S> {
         self
     }
 
-    /// Sets how messages without a key are ordered. Default: [`NoKey::OneLane`].
+    /// Sets how messages without a key are ordered. Default: [`NoKey::OneLane`], unless the source's
+    /// [default order](Source::default_order) keeps their queue's order, as RocketMQ's does.
     ///
     /// Unless this is set, a topic whose messages mostly have no key is reported as
     /// [`KeyMissing`](crate::ProblemKind::KeyMissing).
@@ -135,7 +137,8 @@ impl<S: Source + 'static> ConsumerBuilder<S> {
     }
 
     /// Treats several routing keys as one key for ordering. Use it for an entity whose key has
-    /// several encodings.
+    /// several encodings. It replaces the source's [default order](Source::default_order), so
+    /// `order_by(0, |_, _| None)` orders by the bytes of the keys.
     ///
     /// The function gets a message and its routing key, and returns the key to order it by, or
     /// `None` for the routing key itself. Rules, reports and dead letters keep the routing key.
@@ -152,6 +155,16 @@ impl<S: Source + 'static> ConsumerBuilder<S> {
     ) -> Self {
         self.config.order_by = Some((version, Arc::new(order)));
         self.config.former_order_by = None;
+        self.config.keeps_queue_lanes = false;
+        self
+    }
+
+    /// Applies [`order_by`](Self::order_by) only to the messages that the source's default order
+    /// does not put in their queue's lane. Call it after that method. For `keylane-service`; not a
+    /// stable API.
+    #[doc(hidden)]
+    pub fn keep_queue_lanes(mut self) -> Self {
+        self.config.keeps_queue_lanes = true;
         self
     }
 

@@ -306,6 +306,7 @@ mod tests {
                 "route_by",
                 "newest_per_key",
                 "order_by",
+                "keep_queue_lanes",
                 "former_order_by",
                 "key_advice",
                 "hasher",

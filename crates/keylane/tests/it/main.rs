@@ -20,6 +20,7 @@ mod config;
 mod control;
 mod crashes;
 mod dead_letters;
+mod default_order;
 mod delayed;
 mod deprecated;
 mod ending;

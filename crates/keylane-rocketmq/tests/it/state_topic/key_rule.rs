@@ -41,6 +41,9 @@ impl Source for SmallCommits {
     fn waker(&self) -> SourceWaker {
         self.0.waker()
     }
+    fn default_order(&self) -> Option<std::sync::Arc<dyn keylane_source::DefaultOrder>> {
+        self.0.default_order()
+    }
     fn metadata_max(&self) -> usize {
         self.0.metadata_max()
     }

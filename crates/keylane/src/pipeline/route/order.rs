@@ -122,6 +122,9 @@ impl Order {
         states: Option<&States<'_>>,
     ) {
         if let Self::KeySharded(keys) = self {
+            if let Some(first) = admission.waiting().first() {
+                keys.begin_queue(first.queue());
+            }
             keys.route_ahead(admission.waiting(), ahead);
             if let Some(states) = states {
                 return admission

@@ -7,8 +7,8 @@ use keylane_source::{Message, Offset, QueueId};
 
 use super::format::ahead::Ahead;
 use super::format::by_key::ByKey;
-use crate::config::{Config, OrderBy};
-use crate::pipeline::shared::chunk::{LaneName, NO_KEY, Route, Target};
+use crate::config::{Config, FormerOrder};
+use crate::pipeline::shared::chunk::{LaneName, NO_KEY, Route, Tag, Target};
 use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::tenant::{Tenant, stable_hash};
 
@@ -122,11 +122,9 @@ impl Inherited {
         else {
             return Lookup::Unfinished;
         };
-        let has_key = matches!(target.route, Route::Key | Route::Custom | Route::Merged);
         let tag = target.into_tag(0);
-        let key = tag.routing_key(message).filter(|_| has_key);
-        let hash = match config.former_order(keys.routing).zip(key) {
-            Some((order, key)) => hash_under(order, message, key, keys.salt),
+        let hash = match config.former_order(keys.routing) {
+            Some(order) => hash_under(order, message, &tag, epoch, config, keys.salt),
             None => Some(tag.lane_name(message, epoch).stable_hash(keys.salt)),
         };
         hash.map_or(Lookup::Unfinished, |hash| {
@@ -163,7 +161,7 @@ impl Inherited {
     }
 
     /// Returns the offset at which the inherited list of keys ends, if the list was written under a
-    /// previous `order_by` function. Such a list is replaced only once the epoch has read that far.
+    /// [former order](Config::former_order). Such a list is replaced only once the epoch has read that far.
     pub(crate) fn former_frontier(&self, config: &Config) -> Option<u64> {
         let keys = self.list.by_key()?;
         config.former_order(keys.routing).map(|_| keys.frontier)
@@ -171,8 +169,29 @@ impl Inherited {
 }
 
 /// Returns the hash of the lane that `order` assigns to a message, or `None` if `order` panics.
-fn hash_under(order: &OrderBy, message: &Message, key: &[u8], salt: u64) -> Option<u64> {
-    let ordered = catch_unwind(AssertUnwindSafe(|| order(message, key))).ok()?;
-    let lane = ordered.as_deref().unwrap_or(key);
-    Some(LaneName::Key(if lane.is_empty() { NO_KEY } else { lane }).stable_hash(salt))
+fn hash_under(
+    order: FormerOrder<'_>,
+    message: &Message,
+    tag: &Tag,
+    epoch: &Epoch,
+    config: &Config,
+    salt: u64,
+) -> Option<u64> {
+    let lane = match (tag.route(), tag.routing_key(message)) {
+        (route, Some(key)) if route.has_key() => {
+            let merge = || order.order_by.and_then(|order_by| order_by(message, key));
+            let merged = catch_unwind(AssertUnwindSafe(merge)).ok()?;
+            let lane = merged.as_deref().unwrap_or(key);
+            let lane = if lane.is_empty() { NO_KEY } else { lane };
+            return Some(LaneName::Key(lane).stable_hash(salt));
+        }
+        // The source's default order has put it in its queue's lane.
+        (Route::NoKeyOfQueue, key)
+            if config.default_order.is_some() && (key.is_some() || !config.no_key_is_explicit) =>
+        {
+            LaneName::Key(NO_KEY)
+        }
+        _ => tag.lane_name(message, epoch),
+    };
+    Some(lane.stable_hash(salt))
 }

@@ -5,15 +5,16 @@
 //! order, and runs those of one key one after another, which gives per-key ordering.
 //!
 //! A *lane* is the unit of that ordering: the messages of one key from one queue. The user's
-//! `order_by` function can merge several keys into one lane, whose name is then hashed instead. The
-//! `no_key` option decides how messages without a key are routed.
+//! `order_by` function can merge several keys into one lane, whose name is then hashed instead. So
+//! can the source's default order, which may also keep a queue's messages in one lane. The `no_key`
+//! option decides how messages without a key are routed.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Weak};
 
 use ahash::RandomState;
 use bytes::Bytes;
-use keylane_source::Message;
+use keylane_source::{DefaultOrder, Lane, Message, QueueId};
 use rayon::ThreadPool;
 
 use super::parallel::{Routed, RoutedAhead, route};
@@ -31,14 +32,25 @@ pub(crate) struct Keys {
     no_key: NoKey,
     route_by: Option<RouteBy>,
     order_by: Option<OrderBy>,
-    /// Whether neither `route_by` nor `order_by` is set, cached so that the fast path needs one
-    /// test.
+    default_order: Option<Arc<dyn DefaultOrder>>,
+    no_key_is_explicit: bool,
+    /// The queue that is being routed.
+    queue: Option<CurrentQueue>,
+    /// Whether no function applies to that queue, cached so that the fast path needs one test.
     is_plain: bool,
     tenants: Option<(RouteBy, TenantNames)>,
     /// The thread pool that runs `route_by` if the `route_threads` option is set.
     pub(super) pool: Weak<ThreadPool>,
     /// A round-robin counter for messages that may go to any shard.
     next_spread: u64,
+}
+
+/// What is looked up once for a queue's consecutive messages.
+struct CurrentQueue {
+    id: QueueId,
+    has_default_order: bool,
+    /// The shard of the queue's lane, once a message has needed it.
+    shard: Option<usize>,
 }
 
 /// The hash function for keys: randomly seeded by default, or supplied by the user.
@@ -63,6 +75,9 @@ impl Keys {
             no_key: config.no_key,
             route_by,
             order_by,
+            default_order: config.default_order.clone(),
+            no_key_is_explicit: config.no_key_is_explicit,
+            queue: None,
             is_plain,
             tenants,
             pool: Weak::new(),
@@ -74,15 +89,27 @@ impl Keys {
         self.tenants.is_some()
     }
 
+    /// Prepares to route this queue's messages.
+    pub(super) fn begin_queue(&mut self, id: QueueId) {
+        if self.queue.as_ref().is_some_and(|queue| queue.id == id) {
+            return;
+        }
+        let has_default_order =
+            self.default_order.as_ref().is_some_and(|order| order.applies_to(id));
+        self.is_plain = self.route_by.is_none() && self.order_by.is_none() && !has_default_order;
+        self.queue = Some(CurrentQueue { id, has_default_order, shard: None });
+    }
+
     /// Returns the shard and the lane of a message.
     #[inline(always)]
     pub(super) fn target(&mut self, message: &Message) -> Target {
         if self.is_plain {
             return self.by_key(message, message.key_bytes(), Route::Key);
         }
-        match &self.route_by {
-            Some(route_by) => self.by_routed(message, route(route_by, message)),
-            None => self.by_order(message, message.key_bytes(), Route::Key),
+        match (&self.route_by, &self.queue) {
+            (Some(route_by), _) => self.by_routed(message, route(route_by, message)),
+            (None, Some(queue)) if queue.has_default_order => self.by_default_order(message),
+            (None, _) => self.by_order(message, message.key_bytes(), Route::Key),
         }
     }
 
@@ -153,13 +180,35 @@ impl Keys {
         };
         match lane {
             Ok(None) => self.by_key(message, key, route),
-            Ok(Some(lane)) => {
-                let lane: Box<[u8]> = if lane.is_empty() { NO_KEY.into() } else { lane.into() };
-                let target = Target::new(self.shard(&lane), Route::Merged);
-                target.with_extra(Extra { lane: Some(lane), ..Extra::default() })
-            }
+            Ok(Some(lane)) => self.by_name(lane),
             Err(panic) => self.unroutable(&format!("order_by panicked: {}", panic_text(panic))),
         }
+    }
+
+    /// Routes a message by the lane that the source's default order gives it.
+    #[inline(always)]
+    fn by_default_order(&mut self, message: &Message) -> Target {
+        let key = message.key_bytes();
+        let has_key = key.is_some_and(|key| !key.is_empty());
+        let lane = || self.default_order.as_ref().map_or(Lane::Key, |order| order.lane(message));
+        match catch_unwind(AssertUnwindSafe(lane)) {
+            Ok(Lane::Queue) if key.is_some() || !self.no_key_is_explicit => {
+                let route = if has_key { Route::KeyOfQueue } else { Route::NoKeyOfQueue };
+                Target::new(self.shard_of_queue(message.queue()), route)
+            }
+            Ok(_) if self.order_by.is_some() => self.by_order(message, key, Route::Key),
+            Ok(Lane::Named(lane)) if has_key => self.by_name(lane),
+            Ok(_) => self.by_key(message, key, Route::Key),
+            Err(panic) => {
+                self.unroutable(&format!("the source's order panicked: {}", panic_text(panic)))
+            }
+        }
+    }
+
+    fn by_name(&self, lane: Vec<u8>) -> Target {
+        let lane: Box<[u8]> = if lane.is_empty() { NO_KEY.into() } else { lane.into() };
+        let target = Target::new(self.shard(&lane), Route::Merged);
+        target.with_extra(Extra { lane: Some(lane), ..Extra::default() })
     }
 
     /// Routes a message by its key, or by the `no_key` policy if it has none.
@@ -170,9 +219,7 @@ impl Keys {
             // An empty key still counts as a key, so the `no_key` option does not apply. All empty
             // keys use the lane of `NO_KEY`.
             (Some(_), _) | (None, NoKey::OneLane) => (self.shard(NO_KEY), Route::NoKey),
-            (None, NoKey::ByQueue) => {
-                (self.shard(message.queue().to_string().as_bytes()), Route::NoKeyOfQueue)
-            }
+            (None, NoKey::ByQueue) => (self.shard_of_queue(message.queue()), Route::NoKeyOfQueue),
             (None, NoKey::Spread) => {
                 self.next_spread += 1;
                 (self.nth_shard(self.next_spread), Route::Spread)
@@ -198,6 +245,20 @@ impl Keys {
             Hash::Random(state) => in_memory(((state.hash_one(key) >> 32) * self.shards) >> 32),
             Hash::Given(hash) => self.nth_shard(hash(key)),
         }
+    }
+
+    /// Returns the shard of a queue's lane.
+    fn shard_of_queue(&mut self, id: QueueId) -> usize {
+        if let Some(CurrentQueue { id: current, shard: Some(shard), .. }) = self.queue
+            && current == id
+        {
+            return shard;
+        }
+        let shard = self.shard(id.to_string().as_bytes());
+        if let Some(queue) = self.queue.as_mut().filter(|queue| queue.id == id) {
+            queue.shard = Some(shard);
+        }
+        shard
     }
 
     fn nth_shard(&self, n: u64) -> usize {

@@ -7,7 +7,7 @@ use keylane_source::states::is_republished;
 use keylane_source::{Message, Position, QueueId};
 
 use crate::config::IsState;
-use crate::pipeline::shared::chunk::{Route, Tag, Target};
+use crate::pipeline::shared::chunk::{Tag, Target};
 use crate::pipeline::shared::user_code::panic_text;
 
 /// Decides which messages of one queue may replace another, or be replaced.
@@ -40,7 +40,7 @@ impl<'a> States<'a> {
 
     /// Returns whether the message has a key of its own and, with tenants, a known tenant.
     fn is_identified(&self, message: &Message, tag: &Tag) -> bool {
-        matches!(tag.route(), Route::Key | Route::Custom | Route::Merged)
+        tag.route().has_key()
             && tag.routing_key(message) != self.fallback_key.as_deref().map(str::as_bytes)
             && tag.tenant().is_none_or(|tenant| tenant.known_name().is_some())
     }

@@ -79,7 +79,7 @@ pub(crate) enum Route {
     Key,
     /// The message has no key, and is routed by [`NO_KEY`].
     NoKey,
-    /// The message has no key, and shares a lane with the other keyless messages of its queue.
+    /// The message has no key, and is in its queue's lane.
     NoKeyOfQueue,
     /// The message has no key, and is not ordered relative to any other message.
     Spread,
@@ -87,14 +87,16 @@ pub(crate) enum Route {
     Custom,
     /// The user's routing function failed. The error is in [`Extra::error`].
     Unroutable,
-    /// Like `Key` or `Custom`, but `order_by` has named the lane, in [`Extra::lane`].
+    /// Like `Key` or `Custom`, but `order_by` or the source has named the lane, in [`Extra::lane`].
     Merged,
+    /// Like `Key`, but the source's default order has put the message in its queue's lane.
+    KeyOfQueue,
 }
 
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Extra {
     pub(crate) key: Option<Bytes>,
-    /// The lane name that the user's `order_by` function returned.
+    /// The lane name that `order_by` or the source's default order returned.
     pub(crate) lane: Option<Box<[u8]>>,
     pub(crate) tenant: Option<Tenant>,
     /// The error of the user's routing function.
@@ -122,7 +124,7 @@ pub(crate) struct LaneId {
 
 impl Route {
     /// All variants, indexed by discriminant.
-    const ALL: [Self; 7] = [
+    const ALL: [Self; 8] = [
         Self::Key,
         Self::NoKey,
         Self::NoKeyOfQueue,
@@ -130,7 +132,13 @@ impl Route {
         Self::Custom,
         Self::Unroutable,
         Self::Merged,
+        Self::KeyOfQueue,
     ];
+
+    /// Returns whether the message has a routing key that is not empty.
+    pub(crate) fn has_key(self) -> bool {
+        matches!(self, Self::Key | Self::Custom | Self::Merged | Self::KeyOfQueue)
+    }
 }
 
 impl Tag {
@@ -248,14 +256,14 @@ impl Tag {
         }
     }
 
-    /// Returns the lane name that the user's `order_by` function produced, if any.
+    /// Returns the lane name that `order_by` or the source's default order produced, if any.
     #[inline]
     pub(crate) fn merged_lane(&self) -> Option<&[u8]> {
         self.extra.as_ref()?.lane.as_deref()
     }
 
-    /// Returns the name that the lane would have without `order_by`. Rules and operators select
-    /// messages by this name.
+    /// Returns the name that the lane would have if it had only this message's routing key. Rules
+    /// and operators select messages by this name.
     #[inline(always)]
     pub(crate) fn own_name<'a>(
         &'a self,
@@ -263,7 +271,9 @@ impl Tag {
         epoch: &Epoch,
     ) -> LaneName<&'a [u8]> {
         match self.route() {
-            Route::Merged => LaneName::Key(self.routing_key(message).unwrap_or(NO_KEY)),
+            Route::Merged | Route::KeyOfQueue => {
+                LaneName::Key(self.routing_key(message).unwrap_or(NO_KEY))
+            }
             _ => self.lane_name(message, epoch),
         }
     }
@@ -287,7 +297,7 @@ impl Tag {
         let key = match self.route() {
             Route::Key => message.key(),
             Route::NoKey => None,
-            Route::NoKeyOfQueue => return LaneName::NoKeyOf(epoch.queue),
+            Route::NoKeyOfQueue | Route::KeyOfQueue => return LaneName::NoKeyOf(epoch.queue),
             Route::Spread => return LaneName::Alone(epoch.queue, message.offset()),
             Route::Unroutable => return LaneName::Unroutable(epoch.queue, message.offset()),
             Route::Custom => self.custom_key(message),

@@ -1,0 +1,63 @@
+//! Which functions assign messages to lanes, and the code by which commit metadata records them.
+
+use std::sync::Arc;
+
+use keylane_source::DefaultOrder;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::{Config, Mode, NoKey, OrderBy};
+
+/// Marks a routing code that includes a source's default order. All other codes have 36 bits.
+const WITH_DEFAULT_ORDER: u64 = 1 << 40;
+
+/// An order under which stored commit metadata may have listed its keys. It never includes the
+/// source's default order.
+#[derive(Clone, Copy)]
+pub(crate) struct FormerOrder<'a> {
+    /// `None` if each routing key was its own lane.
+    pub(crate) order_by: Option<&'a OrderBy>,
+}
+
+impl Config {
+    /// Adopts the source's default order, unless the consumer's options replace it.
+    pub(crate) fn adopt_default_order(&mut self, order: Option<Arc<dyn DefaultOrder>>) {
+        let is_replaced =
+            self.route_by.is_some() || (self.order_by.is_some() && !self.keeps_queue_lanes);
+        if self.mode == Mode::KeySharded && !is_replaced {
+            self.default_order = order;
+        }
+    }
+
+    /// Returns the code by which commit metadata records how keys are derived, or `None` if the
+    /// mode has no routing keys.
+    pub(crate) fn routing(&self) -> Option<u64> {
+        let own = self.routing_under(self.order_by.as_ref())?;
+        let Some(order) = &self.default_order else { return Some(own) };
+        // An explicit `no_key` takes the messages without a key out of their queue's lane.
+        let seed = u64::from(order.version()) << 1 | u64::from(self.no_key_is_explicit);
+        Some(WITH_DEFAULT_ORDER | xxh3_64_with_seed(&own.to_le_bytes(), seed) >> 24)
+    }
+
+    /// Returns the earlier order that derived the metadata's keys, if the `routing` code shows one:
+    /// the previous `order_by` function, or today's options before the source had a default order.
+    pub(crate) fn former_order(&self, routing: u64) -> Option<FormerOrder<'_>> {
+        if Some(routing) == self.routing() {
+            return None;
+        }
+        let former = self.former_order_by.iter().map(Some);
+        let mut candidates = former.chain([self.order_by.as_ref()]);
+        let found = candidates.find(|order| self.routing_under(*order) == Some(routing))?;
+        Some(FormerOrder { order_by: found.map(|(_, function)| function) })
+    }
+
+    fn routing_under(&self, order_by: Option<&(u32, OrderBy)>) -> Option<u64> {
+        let no_key = match self.no_key {
+            NoKey::OneLane => 0,
+            NoKey::ByQueue => 2,
+            NoKey::Spread => 4,
+        };
+        let order = order_by.map_or(0, |(version, _)| 8 | u64::from(*version) << 4);
+        (self.mode == Mode::KeySharded)
+            .then_some(order | no_key | u64::from(self.route_by.is_some()))
+    }
+}
