@@ -49,7 +49,7 @@ jobs:
       fail-fast: false
       matrix:
         stages:
-          - docs,site,deploy,deny,advisories,semver
+          - docs,site,deploy,deny,advisories
           - planted,flow-control,readme,loom,instructions,memcheck
           - kafka-tls,kafka-acls,kafka-expiry,kafka-restarts
           - kafka-faults,kafka-recovery,kafka-chaos

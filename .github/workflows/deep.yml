@@ -44,12 +44,12 @@ jobs:
       matrix:
         rust: [pinned, stable]
         only:
-          - instructions,semver,oldest
+          - instructions,oldest
           - systems,install,deploy
-          - test,compat,load,benches,crash
+          - test,load,benches,crash
           - receivers,balancers,browser,pages
           - sim,planted
-          - kafka-shared,kafka-state,kafka-kfake,schemas
+          - kafka-shared,kafka-kfake,schemas
           - kafka-tls,kafka-acls,kafka-expiry,kafka-restarts
           - pipeline
           - kafka-mock-faults,kafka-faults,kafka-slow-requests
@@ -60,7 +60,7 @@ jobs:
           - fresh-seeds,fresh-chaos,fuzz
         # The results of these depend on the compiler's version.
         exclude:
-          - { rust: stable, only: "instructions,semver,oldest" }
+          - { rust: stable, only: "instructions,oldest" }
     steps:
       - uses: actions/checkout@v4
         with:

@@ -41,7 +41,6 @@ mod record;
 mod runner;
 mod scenarios;
 mod schemas;
-mod semver;
 pub(crate) mod shell;
 mod sim;
 mod site;

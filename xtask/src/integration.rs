@@ -96,7 +96,7 @@ pub(crate) fn on_new_broker(
 
 /// Tests a rolling upgrade from the latest release and its rollback, on a new broker.
 fn upgrade(stage: &str, broker: Broker, selection: Selection) -> Ended<Done> {
-    let Some((variable, released)) = crate::releases::build_command(Depth::Deep)? else {
+    let Some((variable, released)) = crate::releases::build_command()? else {
         return Ok(Done::Skipped("this clone's history lacks the latest release".to_owned()));
     };
     with_broker(stage, Place::usual(broker), |running, _| {

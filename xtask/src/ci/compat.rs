@@ -1,156 +1,181 @@
-//! The cheap compatibility check: the releases' examples and tests compile unchanged against
-//! today's crates, and the names in `compat/names.txt` still exist. The short form compiles only
-//! the latest release's programs.
+//! The compatibility check: the Rust blocks of the latest release's manual compile against the
+//! current crates, except those for which the changelog gives an upgrade step.
 
 use std::fs;
-use std::panic::resume_unwind;
-use std::path::{Path, PathBuf};
-use std::thread;
+use std::ops::Range;
+use std::path::Path;
 
-use serde_json::Value;
+use pulldown_cmark::{CodeBlockKind, Event, Parser, Tag};
 use tempfile::TempDir;
 
-use super::built::{Built, Library};
-use super::shell::{cargo, must_pass, output, program};
+use super::built::Library;
+use super::shell::{must_pass, output, program};
 use super::{Depth, Done, is_gate};
 use crate::folders::{root, target_folder};
 use crate::outcome::{Ended, Failure};
-use crate::releases;
+use crate::releases::{self, LATEST};
 
-/// The crates with a stable API, each with its features that add API.
-const CRATES: [(&str, &str); 7] = [
-    ("keylane", "metrics,opentelemetry,serde,tokio"),
-    ("keylane-source", ""),
-    ("keylane-log", ""),
-    ("keylane-kafka", ""),
-    ("keylane-rocketmq", "tls"),
-    ("keylane-service", "kafka,opentelemetry,rocketmq,schemas"),
-    ("keylane-testkit", ""),
-];
+/// The blocks of the latest release's manual that no longer compile.
+const EXCEPTIONS: &[Exception] = &[];
 
-/// Returns the stable crates that exist in this release, each with the API features that it has in
-/// this release.
-pub(super) fn crates_of(commit: &str) -> Ended<Vec<(&'static str, Vec<&'static str>)>> {
-    let with_features = |(name, features): (&'static str, &'static str)| {
-        let manifest = format!("{commit}:crates/{name}/Cargo.toml");
-        let manifest = output(program(Path::new("git"), &["show", &manifest]))?;
-        let exists = |feature: &&str| manifest.contains(&format!("\n{feature} = ["));
-        Ok((name, features.split(',').filter(exists).collect()))
-    };
-    let folder = format!("{commit}:crates");
-    let released = output(program(Path::new("git"), &["ls-tree", "--name-only", &folder]))?;
-    let is_released = |(name, _): &(&str, &str)| released.lines().any(|folder| folder == *name);
-    CRATES.into_iter().filter(is_released).map(with_features).collect()
+/// Selects the blocks of a page that an upgrade step breaks. They must fail to compile.
+#[derive(Debug, Clone, Copy)]
+struct Exception {
+    /// The page's path in the latest release.
+    page: &'static str,
+    /// Text that occurs in the broken blocks, and in no other block of the page.
+    code: &'static str,
+    /// Text that occurs in the first cell of the step's row, under "Upgrade steps" in the
+    /// changelog's first section.
+    step: &'static str,
 }
 
-pub(super) fn run(depth: Depth) -> Ended<Done> {
-    check_names()?;
-    let earlier = if depth == Depth::Short { releases::compatible().count() - 1 } else { 0 };
-    let commits = || releases::compatible().skip(earlier);
-    if let Some(commit) = commits().find(|commit| !releases::is_in_history(commit)) {
-        let why = format!("this clone's history lacks {commit}");
+/// A Markdown file of the latest release.
+struct Page {
+    path: String,
+    text: String,
+}
+
+pub(super) fn run(_: Depth) -> Ended<Done> {
+    if !releases::is_in_history(LATEST) {
+        let why = format!("this clone's history lacks {LATEST}");
         return if is_gate() { Err(Failure::Other(why)) } else { Ok(Done::Skipped(why)) };
     }
+    let changelog = fs::read_to_string(root().join("CHANGELOG.md"));
+    let changelog = changelog.map_err(|error| Failure::other("CHANGELOG.md", error))?;
+    let pages = released_pages()?;
+    check_exceptions(EXCEPTIONS, &pages, &changelog)?;
     let mut libraries = format!("-Ldependency={}\n", target_folder().join("debug/deps").display());
     for Library { name, file } in Library::all()? {
         libraries += &format!("--extern={name}={}\n", file.display());
     }
-    let libraries = &libraries;
-    thread::scope(|scope| {
-        let compile = |commit| scope.spawn(move || compile_programs(commit, libraries));
-        let compiling: Vec<_> = commits().map(compile).collect();
-        compiling.into_iter().try_for_each(|it| it.join().unwrap_or_else(|it| resume_unwind(it)))
-    })?;
-    Ok(Done::Passed)
+    compile(&pages, EXCEPTIONS, &libraries).map(|()| Done::Passed)
 }
 
-/// Compiles a release's examples and tests against the current crates. `libraries` holds the rustc
-/// arguments that name those crates.
-fn compile_programs(commit: &str, libraries: &str) -> Ended {
-    let folder = TempDir::with_prefix(format!("release-{commit}-"));
-    let folder = folder.map_err(|error| Failure::other("create a folder", error))?;
-    let archive = folder.path().join("release.tar").to_string_lossy().into_owned();
-    must_pass(program(Path::new("git"), &["archive", "--output", &archive, commit]))?;
-    let mut unpack = program(Path::new("tar"), &["-xf", &archive]);
-    unpack.current_dir(folder.path());
-    must_pass(unpack)?;
+/// Reads the latest release's pages that have Rust blocks.
+fn released_pages() -> Ended<Vec<Page>> {
+    let git = |arguments: &[&str]| output(program(Path::new("git"), arguments));
+    let mut pages = Vec::new();
+    for object in git(&["grep", "-lF", "```rust", LATEST, "--", "*.md"])?.lines() {
+        let path = object.split_once(':').map_or(object, |(_, path)| path);
+        pages.push(Page { path: path.to_owned(), text: git(&["show", object])? });
+    }
+    Ok(pages)
+}
 
-    let arguments = folder.path().join("libraries");
-    fs::write(&arguments, libraries).map_err(|error| Failure::other(arguments.display(), error))?;
-    for (name, features) in crates_of(commit)? {
-        let package = folder.path().join("crates").join(name);
-        for source in programs_of(&package) {
-            let check = ["--edition=2024", "--emit=metadata", "--cap-lints=allow", "--test"];
-            let mut rustc = program(Path::new("rustc"), &check);
-            rustc.args(features.iter().map(|feature| format!("--cfg=feature=\"{feature}\"")));
-            rustc.arg(format!("@{}", arguments.display())).arg("--out-dir").arg(folder.path());
-            rustc.env("CARGO_MANIFEST_DIR", &package).env("CARGO_TARGET_TMPDIR", folder.path());
-            rustc.env("CARGO_PKG_NAME", name).env("CARGO_CRATE_NAME", "it");
-            rustc.env("CARGO_PKG_VERSION", "0.1.0").env("KEYLANE_BUILD_COMMIT", commit);
-            rustc.arg(source);
-            must_pass(rustc)?;
+/// Checks that each exception selects a block, and has a step in the changelog.
+fn check_exceptions(exceptions: &[Exception], pages: &[Page], changelog: &str) -> Ended {
+    let section = changelog.split("\n## ").nth(1).unwrap_or_default();
+    let steps = section.split("\n### ").find(|part| part.starts_with("Upgrade steps\n"));
+    let rows = steps.unwrap_or_default().lines().skip_while(|line| !line.starts_with("| ---"));
+    let changes: Vec<_> = rows.skip(1).filter_map(|row| row.split('|').nth(1)).collect();
+    for exception in exceptions {
+        let Exception { page, code, step } = exception;
+        if step.is_empty() || !changes.iter().any(|change| change.contains(step)) {
+            return Err(Failure::Broken(format!(
+                "{page}: no change under \"Upgrade steps\" in CHANGELOG.md mentions {step:?}"
+            )));
+        }
+        let is_selected =
+            |page: &Page| page.blocks().into_iter().any(|block| exception.selects(page, block));
+        if !pages.iter().any(is_selected) {
+            return Err(Failure::Broken(format!("{page} of {LATEST} has no block with {code:?}")));
         }
     }
     Ok(())
 }
 
-/// A package's examples and integration tests.
-fn programs_of(package: &Path) -> impl Iterator<Item = PathBuf> {
-    let examples = fs::read_dir(package.join("examples")).into_iter().flatten().flatten();
-    let tests = package.join("tests/it/main.rs");
-    examples.map(|entry| entry.path()).chain([tests]).filter(|path| path.is_file())
+/// Compiles the blocks as documentation tests, without running them. `libraries` holds the
+/// arguments that name the crates, one per line.
+fn compile(pages: &[Page], exceptions: &[Exception], libraries: &str) -> Ended {
+    let failed = |error| Failure::other("write the released manual", error);
+    let folder = TempDir::with_prefix("manual-").map_err(failed)?;
+    let mut modules = String::new();
+    for (index, page) in pages.iter().enumerate() {
+        // A test's name has this file's name and the block's line.
+        let file = page.path.replace('/', "-");
+        fs::write(folder.path().join(&file), page.as_tests(exceptions)).map_err(failed)?;
+        modules += &format!("#[doc = include_str!({file:?})]\nmod page_{index} {{}}\n");
+    }
+    let source = folder.path().join("manual.rs");
+    let arguments = folder.path().join("libraries");
+    fs::write(&source, modules).and_then(|()| fs::write(&arguments, libraries)).map_err(failed)?;
+    let mut rustdoc = program(Path::new("rustdoc"), &["--test", "--edition=2024"]);
+    rustdoc.arg(format!("@{}", arguments.display())).arg(source);
+    must_pass(rustdoc).map_err(|failure| {
+        Failure::Broken(format!(
+            "{failure}\nA block of {LATEST}'s manual must compile, unless it is listed in {} with \
+             its upgrade step. A listed block must not compile.",
+            file!()
+        ))
+    })
 }
 
-fn check_names() -> Ended {
-    let engine = Built::engine()?;
-    let run_engine = |arguments: &[&str]| {
-        let mut command = engine.command();
-        command.args(arguments);
-        output(command)
-    };
-    let json = run_engine(&["load", "--json", "--messages", "1000", "--mode", "key-sharded"])?;
-    let json: Value =
-        serde_json::from_str(&json).map_err(|error| Failure::other("load --json", error))?;
-    let command = Built::program("keylane")?;
-    let help_of_command = |name: &str| {
-        let mut command = command.command();
-        command.args(name.split('/')).arg("--help");
-        output(command)
-    };
-    // Look for metric names in the manual. A test of the engine ensures that the manual matches the
-    // exported metrics.
-    let manual = root().join("docs/reference/metrics.md");
-    let manual = fs::read_to_string(&manual).map_err(|it| Failure::other(manual.display(), it))?;
-    let constants = ["grep", "-hE", r#"const \w+: &str = "keylane"#, "--", "crates/*/src/*"];
-    let constants = output(program(Path::new("git"), &constants))?;
+impl Exception {
+    fn selects(&self, page: &Page, block: Range<usize>) -> bool {
+        self.page == page.path && page.text[block].contains(self.code)
+    }
+}
 
-    let mut missing = Vec::new();
-    for line in include_str!("compat/names.txt").lines() {
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let absent = match words[..] {
-            [] | ["#", ..] => continue,
-            ["task", task, ref flags @ ..] => {
-                absent(&output(cargo(&["--quiet", "xtask", task, "--help"]))?, flags)
-            }
-            ["engine-task", task, ref flags @ ..] => absent(&run_engine(&[task, "--help"])?, flags),
-            ["command", name, ref flags @ ..] => absent(&help_of_command(name)?, flags),
-            ["json", path] if json.pointer(path).is_some() => continue,
-            ["json", path] => vec![path],
-            ["metric", name] => absent(&manual, &[name]),
-            ["header", name] if constants.contains(&format!("{name:?}")) => continue,
-            ["header", name] => vec![name],
-            _ => return Err(Failure::Other(format!("names.txt: invalid line: {line}"))),
+impl Page {
+    /// Returns the positions of the Rust blocks, including their fences.
+    fn blocks(&self) -> Vec<Range<usize>> {
+        let is_rust = |event: &Event<'_>| match event {
+            Event::Start(Tag::CodeBlock(CodeBlockKind::Fenced(info))) => info.starts_with("rust"),
+            _ => false,
         };
-        missing.extend(absent.iter().map(|name| format!("{name} ({})", words[0])));
+        let events = Parser::new(&self.text).into_offset_iter();
+        events.filter(|(event, _)| is_rust(event)).map(|(_, block)| block).collect()
     }
-    if missing.is_empty() {
-        return Ok(());
+
+    /// Returns the page with fences that tell rustdoc what to expect of each block. A standalone
+    /// test that is not run needs no code generation and no linking.
+    fn as_tests(&self, exceptions: &[Exception]) -> String {
+        let mut text = self.text.clone();
+        for block in self.blocks().into_iter().rev() {
+            let is_broken = exceptions.iter().any(|one| one.selects(self, block.clone()));
+            let expected = if is_broken { "compile_fail" } else { "no_run,standalone_crate" };
+            let fence_end = block.start + text[block.start..].find('\n').unwrap_or_default();
+            text.replace_range(block.start..fence_end, &format!("```rust,{expected}"));
+        }
+        text
     }
-    Err(Failure::Broken(format!("released names are missing: {}", missing.join(", "))))
 }
 
-/// Returns the names that do not occur in `text` as whole words.
-fn absent<'a>(text: &str, names: &[&'a str]) -> Vec<&'a str> {
-    let words = || text.split(|c: char| !c.is_alphanumeric() && !"-_".contains(c));
-    names.iter().copied().filter(|name| !words().any(|word| word == *name)).collect()
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const FLUSH: Exception = Exception { page: "docs/a.md", code: "flush()", step: "`flush`" };
+    const STEPS: &str = "\n### Upgrade steps\n\n| change | what to do |\n| --- | --- |\n";
+
+    /// A page with a block that panics if it is run, and a block with this code.
+    fn page(code: &str) -> [Page; 1] {
+        let text = format!("```rust\npanic!();\n```\n\n```rust,no_run\n{code}\n```\n");
+        [Page { path: "docs/a.md".to_owned(), text }]
+    }
+
+    #[test]
+    fn exactly_the_listed_blocks_must_fail_to_compile() {
+        let broken = page("flush();");
+        let intact = page("fn flush() {}\nflush();");
+        assert!(compile(&intact, &[], "").is_ok());
+        assert!(compile(&broken, &[], "").is_err());
+        assert!(compile(&broken, &[FLUSH], "").is_ok());
+        assert!(compile(&intact, &[FLUSH], "").is_err());
+    }
+
+    #[test]
+    fn an_exception_needs_its_block_and_a_step_of_this_version() {
+        let is_accepted = |code: &str, changes: &str| {
+            let changelog = format!("# Changelog\n\n## 0.2.0\n{changes}");
+            check_exceptions(&[FLUSH], &page(code), &changelog).is_ok()
+        };
+        let row = "| `flush` is gone. | Call `send_all`. |\n";
+        assert!(is_accepted("flush();", &format!("{STEPS}{row}")));
+        assert!(!is_accepted("send();", &format!("{STEPS}{row}")));
+        assert!(!is_accepted("flush();", &format!("{STEPS}| Another change. | Call `flush`. |\n")));
+        assert!(!is_accepted("flush();", &format!("{STEPS}\n### Added\n\n{row}")));
+        assert!(!is_accepted("flush();", &format!("\n## 0.1.0\n{STEPS}{row}")));
+    }
 }

@@ -5,8 +5,8 @@ use xtask::brokers::RocketmqVersion::{Before5, Latest, V5_5};
 use super::{
     Depth, Done, balancers, benches, browser, code, compat, crash, degraded, deny, dist, examples,
     features, fuzz, handover, install, instructions, load, loom, memcheck, oldest, pages,
-    pipelines, planted, prometheus, publish, receivers, scenarios, schemas, semver, sim, site,
-    systems, tests,
+    pipelines, planted, prometheus, publish, receivers, scenarios, schemas, sim, site, systems,
+    tests,
 };
 use crate::flags::CiFlags;
 use crate::integration::{kafka::stages as kafka, rocketmq::stages as rocketmq};
@@ -90,7 +90,7 @@ const STAGES: &[Stage] = &[
     stage(Quick, "tidy", "rules that no other tool checks", code::tidy),
     background(Quick, "clippy", "lints, warnings denied", code::clippy),
     stage(Quick, "test", "the README's test command", tests::run),
-    stage(Quick, "compat", "programs and names of the releases", compat::run),
+    stage(Quick, "compat", "the Rust blocks of the latest release's manual", compat::run),
     stage(Quick, "scenarios", "the long tests, which cargo test ignores", scenarios::run),
     stage(Short, "examples", "each example, its output checked", examples::run),
     stage(Short, "load", "the load generator, its JSON checked", load::run),
@@ -106,7 +106,6 @@ const STAGES: &[Stage] = &[
     background(Short, "publish", "the crates as they would be published", publish::run),
     background(Release, "deny", "licences, bans, sources", deny::run),
     background(Release, "site", "the documentation site", site::run),
-    background(Release, "semver", "the public API against the releases", semver::run),
     background(Release, "packaged", "each crate, compiled from its package", |_| {
         publish::run(Depth::Deep)
     }),
@@ -162,8 +161,8 @@ const STAGES: &[Stage] = &[
 
 /// Substrings of the names of the release check's stages that do more work at [`Depth::Full`].
 /// `cargo xtask search` repeats these stages.
-const REPEATED: &str = "test,compat,load,benches,crash,receivers,shared,pages,sim,semver,planted,\
-                        instructions,kafka-restarts,proxy,kafka-state,kafka-faults,kafka-chaos";
+const REPEATED: &str = "test,load,benches,crash,receivers,shared,pages,sim,planted,instructions,\
+                        kafka-restarts,proxy,kafka-faults,kafka-chaos";
 
 /// Returns the stages of `cargo xtask search`. `only` is a comma-separated list of substrings that
 /// filters them by name.

@@ -81,9 +81,9 @@ fn test_at(running: &Running, depth: Depth) -> Ended {
     // cores.
     let mut tests = tests("keylane-kafka", running)?;
     tests.args(SHARED).env(nextest::THREADS, "4").env("KEYLANE_KAFKA_JARS", Place::kafka_jars());
-    for (variable, release, source) in released::MEMBERS {
+    for (variable, commit, source) in released::MEMBERS {
         if depth >= Depth::Deep
-            && let Some(member) = released::build_member(release, source)?
+            && let Some(member) = released::build_member(commit, source)?
         {
             tests.env(variable, member);
         }
@@ -98,9 +98,9 @@ fn test_at(running: &Running, depth: Depth) -> Ended {
     examples::run_against(running)
 }
 
-fn test_state_topic(running: &Running, depth: Depth) -> Ended {
+fn test_state_topic(running: &Running) -> Ended {
     let mut group = tests("keylane-cli", running)?;
-    group.args(STATE_TOPIC).env(nextest::THREADS, "2").envs(crate::releases::build_command(depth)?);
+    group.args(STATE_TOPIC).env(nextest::THREADS, "2").envs(crate::releases::build_command()?);
     nextest::run(group)
 }
 

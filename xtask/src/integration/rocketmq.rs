@@ -148,10 +148,7 @@ fn test_topologies(proxied: &Running, place: &Place, depth: Depth) -> Ended {
             continue;
         }
         let mut group = tests("keylane-cli", running)?;
-        group
-            .args(STATE_TOPIC)
-            .env(nextest::THREADS, "2")
-            .envs(crate::releases::build_command(depth)?);
+        group.args(STATE_TOPIC).env(nextest::THREADS, "2").envs(crate::releases::build_command()?);
         group.envs(running.proxy.iter().map(|proxy| ("KEYLANE_ROCKETMQ_PROXY", proxy)));
         nextest::run(group)?;
     }

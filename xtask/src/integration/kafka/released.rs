@@ -9,17 +9,16 @@ use crate::folders::root;
 use crate::outcome::{Ended, Failure, say};
 use crate::releases;
 
-/// For each released member: the environment variable that passes it to its test, its release
-/// number, and the folder of its source. Release 2 cannot read commit metadata by key, and release
-/// 3 cannot read it by tenant.
-pub(super) const MEMBERS: [(&str, usize, &str); 2] = [
-    ("KEYLANE_KAFKA_RELEASED_MEMBER", 2, "outputs"),
-    ("KEYLANE_KAFKA_RELEASE_3_MEMBER", 3, "upgrade"),
+/// For each released member: the environment variable that passes it to its test, its commit,
+/// and the folder of its source. The first cannot read commit metadata by key, and the second cannot
+/// read it by tenant.
+pub(super) const MEMBERS: [(&str, &str, &str); 2] = [
+    ("KEYLANE_KAFKA_RELEASED_MEMBER", "7122b99", "outputs"),
+    ("KEYLANE_KAFKA_RELEASE_3_MEMBER", "7723efb", "upgrade"),
 ];
 
 /// Builds a member from a release. Returns its path, or `None` if a shallow clone lacks the commit.
-pub(super) fn build_member(release: usize, source: &str) -> Ended<Option<PathBuf>> {
-    let commit = releases::commit(release);
+pub(super) fn build_member(commit: &str, source: &str) -> Ended<Option<PathBuf>> {
     if !releases::is_in_history(commit) {
         say(&format!("skipped: the rolling upgrade; this clone's history lacks {commit}"));
         return Ok(None);

@@ -15,10 +15,8 @@ pub(crate) fn shared(depth: Depth) -> Ended<Done> {
     with_broker("kafka-shared", Place::usual(Broker::Kafka), |running, _| test_at(running, depth))
 }
 
-pub(crate) fn state(depth: Depth) -> Ended<Done> {
-    with_broker("kafka-state", Place::usual(Broker::Kafka), |running, _| {
-        test_state_topic(running, depth)
-    })
+pub(crate) fn state(_: Depth) -> Ended<Done> {
+    with_broker("kafka-state", Place::usual(Broker::Kafka), |running, _| test_state_topic(running))
 }
 
 pub(crate) fn upgrade(_: Depth) -> Ended<Done> {
