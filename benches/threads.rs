@@ -211,7 +211,6 @@ impl Backlog {
                 producer.append(&mut batch).expect("the disk has room");
             }
         }
-        log.sync().expect("the disk has room");
         Self { log, workload, messages, groups: AtomicU64::new(0), _folder: folder }
     }
 

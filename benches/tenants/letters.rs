@@ -29,9 +29,11 @@ pub(crate) fn run() {
         log.create_topic(topic, 1).expect("a topic");
         log.producer(topic).expect("a producer")
     });
+    let mut batch = input.batch();
     for payload in payloads() {
-        input.send(&Record::new().with_key(KEY).with_payload(&payload)).expect("it is stored");
+        batch.push(&Record::new().with_key(KEY).with_payload(&payload)).expect("it is small");
     }
+    input.append(&mut batch).expect("the disk has room");
     let source = |topic| log.source(topic, "bench").expect("a source");
     dead_letter("log", source("in"), LogDeadLetters::new(dead));
     check_order(source("dead"));

@@ -311,11 +311,16 @@ fn add_topics(topics: &mut Vec<Arc<Topic>>, requests: &[Request]) {
 
 /// Writes the requests, with all commits in one batch, and responds to each.
 fn write(core: &Core, mut requests: Vec<Request>) {
+    // Each queue requests its start position. Write them all first, so that they share a sync.
+    let mut starts = Vec::new();
     for request in &mut requests {
         if let Some(Operation::SettleStart { start, .. }) = request.operation {
-            let settled = groups::settle_start(core, &request.topic, &request.group, start);
-            request.respond(Some(core), settled);
+            let written = groups::settle_start(core, &request.topic, &request.group, start);
+            starts.push((request, written));
         }
+    }
+    for (request, written) in starts {
+        request.respond(Some(core), written.and_then(|written| core.acknowledge(written)));
     }
     let result = core.write_commits(requests.iter().filter_map(Request::commit));
     requests.iter_mut().for_each(|request| request.respond(Some(core), result.clone()));

@@ -1,9 +1,16 @@
 //! A dead-letter sink that writes to a topic of the log.
+//!
+//! The engine sends all letters from one thread. If that thread waited for each sync, a backlog
+//! would take one sync per letter. So it only writes the letters, in order, and the sink's own
+//! thread waits for the sync and acknowledges them.
 
+use std::sync::mpsc::{self, SendError, Sender};
+use std::thread::{self, JoinHandle};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use keylane_source::{Ack, DeadLetter, DeadLetterSink, Message, SourceError};
+use keylane_source::{Ack, DeadLetter, DeadLetterSink, Message, Offset, QueueId, SourceError};
 
+use crate::topic::Unacknowledged;
 use crate::{Error, Producer, Record};
 
 /// A message that was read from the dead-letter topic may be written back to that topic only this
@@ -16,7 +23,8 @@ const RETRY_DELAY_MIN_MS: u128 = 1_000;
 /// [routing key and tenant](DeadLetter::label_headers). Headers of these names
 /// from an earlier dead-lettering are kept, and come first.
 ///
-/// A letter is as durable as any other record: see [`Fsync`](crate::Fsync).
+/// A letter is acknowledged once it is as durable as any other record, by default after a sync
+/// that it shares with the letters sent meanwhile. Closing or dropping the sink waits for that.
 ///
 /// A letter that exceeds the size limit of a [`Record`] is stored without its payload. The header
 /// `keylane-payload-left-out` has the payload's size, and the origin headers locate the original.
@@ -38,12 +46,30 @@ const RETRY_DELAY_MIN_MS: u128 = 1_000;
 #[derive(Debug)]
 pub struct LogDeadLetters {
     producer: Producer,
+    /// The thread that acknowledges letters, and its queue. Without one, `send` waits for the sync.
+    acknowledger: Option<(Sender<Pending>, JoinHandle<()>)>,
+}
+
+/// A letter that is written, and waits for its sync.
+#[derive(Debug)]
+struct Pending {
+    append: Unacknowledged,
+    queue: QueueId,
+    offset: Offset,
+    ack: Ack,
 }
 
 impl LogDeadLetters {
     /// A sink that writes to the producer's topic.
     pub fn new(producer: Producer) -> Self {
-        Self { producer }
+        let (sender, letters) = mpsc::channel::<Pending>();
+        let own_producer = producer.clone();
+        let thread = thread::Builder::new().name("keylane-log-acks".into()).spawn(move || {
+            for letter in letters {
+                letter.acknowledge(&own_producer);
+            }
+        });
+        Self { producer, acknowledger: thread.ok().map(|thread| (sender, thread)) }
     }
 
     fn is_looping(&self, message: &Message) -> bool {
@@ -53,8 +79,8 @@ impl LogDeadLetters {
             && given_up.is_some_and(|ms| now_ms().saturating_sub(ms) < RETRY_DELAY_MIN_MS)
     }
 
-    /// Appends the dead letter. Its payload is omitted unless `whole` is set.
-    fn append(&self, letter: &DeadLetter, whole: bool) -> Result<(), Error> {
+    /// Writes the dead letter. Its payload is omitted unless `whole` is set.
+    fn write(&self, letter: &DeadLetter, whole: bool) -> Result<Unacknowledged, Error> {
         let message = &letter.message;
         let queue = message.queue();
         let mut own = vec![
@@ -82,7 +108,7 @@ impl LogDeadLetters {
         if let Some(timestamp_ms) = message.timestamp_ms() {
             record = record.with_timestamp_ms(timestamp_ms);
         }
-        self.producer.send(&record).map(drop)
+        self.producer.write(&record)
     }
 }
 
@@ -94,20 +120,57 @@ impl DeadLetterSink for LogDeadLetters {
                 self.producer.topic()
             )));
         }
-        let stored = match self.append(&letter, true) {
-            Err(error) if error.is_too_large() => self.append(&letter, false),
-            stored => stored,
+        let written = match self.write(&letter, true) {
+            Err(error) if error.is_too_large() => self.write(&letter, false),
+            written => written,
         };
-        let Err(error) = stored else { return ack.done() };
-        let message = &letter.message;
-        let what = format!("store the dead letter of {} at {}", message.queue(), message.offset());
-        let error = error.context(what);
-        // Only an oversized record is fatal. Any other error may be transient or end with a
-        // restart, so it must not cause the message to be dropped.
-        ack.failed(match error.is_too_large() {
-            true => SourceError::fatal(error.to_string()),
-            false => SourceError::retryable(error.to_string()),
-        });
+        let queue = letter.message.queue();
+        let offset = letter.message.offset();
+        let pending = match written {
+            Ok(append) => Pending { append, queue, offset, ack },
+            Err(error) => return ack.failed(not_stored(error, queue, offset)),
+        };
+        let queued = match &self.acknowledger {
+            Some((sender, _)) => sender.send(pending),
+            None => Err(SendError(pending)),
+        };
+        if let Err(SendError(pending)) = queued {
+            pending.acknowledge(&self.producer);
+        }
+    }
+
+    fn close(&mut self) {
+        if let Some((sender, thread)) = self.acknowledger.take() {
+            drop(sender);
+            // A panic in an `Ack` has already been printed, and the dropped letters have failed.
+            drop(thread.join());
+        }
+    }
+}
+
+impl Drop for LogDeadLetters {
+    fn drop(&mut self) {
+        self.close();
+    }
+}
+
+impl Pending {
+    fn acknowledge(self, producer: &Producer) {
+        match producer.acknowledge(self.append) {
+            Ok(_) => self.ack.done(),
+            Err(error) => self.ack.failed(not_stored(error, self.queue, self.offset)),
+        }
+    }
+}
+
+/// Describes the failure to store the letter of the message at this queue and offset.
+fn not_stored(error: Error, queue: QueueId, offset: Offset) -> SourceError {
+    let error = error.context(format!("store the dead letter of {queue} at {offset}"));
+    // Only an oversized record is fatal. Any other error may be transient or end with a restart, so
+    // it must not cause the message to be dropped.
+    match error.is_too_large() {
+        true => SourceError::fatal(error.to_string()),
+        false => SourceError::retryable(error.to_string()),
     }
 }
 

@@ -13,10 +13,12 @@ use std::sync::Arc;
 #[cfg(test)]
 pub(crate) mod memory;
 mod owner;
+mod permissions;
 
 #[cfg(feature = "upgrade")]
 pub(crate) use owner::create_subfolder;
 pub(crate) use owner::open_or_create;
+pub(crate) use permissions::{create_folder, exclude_others};
 
 /// A folder of files.
 pub(crate) trait Disk: Send + Sync + fmt::Debug {

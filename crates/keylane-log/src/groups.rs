@@ -76,17 +76,19 @@ pub(crate) fn move_offset(
 ///
 /// If the group has no commits for the topic at all, every queue starts at `start`. Otherwise the
 /// queues without a commit start at their first record.
+///
+/// Returns the stream's byte count, which the caller passes to [`Core::acknowledge`].
 pub(crate) fn settle_start(
     core: &Core,
     topic: &Topic,
     group: &str,
     start: SeekTo,
-) -> Result<(), Error> {
+) -> Result<u64, Error> {
     // Resolve the positions before taking the writer's lock, because a timestamp search reads from
     // disk.
     let starts = (0..topic.queue_count()).map(|queue| find_start(core, topic, queue, start));
     let starts = starts.collect::<Result<Vec<_>, _>>()?;
-    core.change(|| {
+    core.wake_on_error(core.store.change(|| {
         let commits = inspect::commits(core, topic, group)?;
         let is_new = commits.iter().all(Option::is_none);
         let open = topic.queues.iter().zip(commits).zip(starts);
@@ -96,7 +98,7 @@ pub(crate) fn settle_start(
             let key = state::commit_key(topic.number, group, queue.id.index());
             change.put(&key, &Stored::encode(Watermark::from(at), ""))
         }))
-    })
+    }))
 }
 
 pub(crate) fn find_start(

@@ -34,8 +34,9 @@
 //!
 //! # Guarantees
 //!
-//! - **Acknowledged records and commits survive `kill -9`** at any moment, under every [`Fsync`]
-//!   policy. The policy decides what a power failure can lose.
+//! - **Acknowledged records and commits survive `kill -9` and a power failure**, because they are
+//!   synced first. The other [`Fsync`] policies give up the second guarantee for speed.
+//! - **A new log is private**: on Unix, only its owner can access it.
 //! - **A batch is atomic**, across all of its queues.
 //! - **Offsets are never reused.** After a power failure that may have lost records, each queue
 //!   continues after a gap of 2^32 offsets. Only damage causes other gaps. Offsets start at 0.

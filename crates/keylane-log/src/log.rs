@@ -287,14 +287,16 @@ impl Log {
         Some(&self.core().recovery).filter(|report| !report.is_clean())
     }
 
-    /// Reports whether the machine went down while the log was open. Acknowledged writes that the
-    /// [`Fsync`](crate::Fsync) policy had not yet synced may then be missing. Their offsets are
-    /// never reused: each queue continues after a gap of 2^32 offsets.
+    /// Reports whether the machine went down while the log was open with an
+    /// [`Fsync`](crate::Fsync) policy other than the default. Acknowledged writes may then be
+    /// missing. Their offsets are never reused: each queue continues after a gap of 2^32 offsets.
     ///
-    /// A power loss is also reported if the log was not closed and has a torn end, even if the
-    /// machine did not restart. A copy of an open log is an example. Other damage can also cause a
-    /// gap. [`recovery`](Self::recovery) reports every gap. A restart can be detected only on Linux
-    /// and macOS. On other systems, a killed process is therefore also reported as a power loss.
+    /// A restart can be detected only on Linux and macOS. On other systems, a killed process is
+    /// therefore reported in the same way.
+    ///
+    /// Under every policy, a power loss is also reported if the log was not closed and has a torn
+    /// end, even if the machine did not restart. A copy of an open log is an example. Other damage
+    /// can also cause a gap. [`recovery`](Self::recovery) reports every gap.
     pub fn power_loss(&self) -> Option<PowerLoss> {
         self.core().power_loss
     }

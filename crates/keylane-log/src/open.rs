@@ -2,7 +2,7 @@
 //! that enough file descriptors are available. A folder that fails these checks is left unchanged.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Arc;
@@ -35,6 +35,7 @@ pub(crate) fn open(folder: &Path, options: &Options) -> Result<Core, Error> {
     let mut recovery = format::upgrade(folder, options).map_err(|error| error.context(doing()))?;
     let core = open_on(disk, crate::boot::id(), folder, options)
         .map_err(|error| error.context(doing()))?;
+    disk::exclude_others(folder);
     recovery.append(core.recovery);
     if !recovery.is_clean() {
         ::log::warn!("opened the log in {folder:?}:\n{recovery}");
@@ -135,7 +136,7 @@ pub(crate) fn lock_folder(folder: &Path, options: &Options, access: Access) -> R
         format.map_err(|e| e.context(format!("open the log in {}", folder.display())))?;
     }
     check_descriptors(folder)?;
-    fs::create_dir_all(folder).map_err(|error| Error::io("create the folder", folder, error))?;
+    disk::create_folder(folder).map_err(|error| Error::io("create the folder", folder, error))?;
     if !names.iter().any(is_log) {
         disk::sync_ancestors(folder).map_err(|e| Error::io("sync the parents of", folder, e))?;
     }

@@ -5,8 +5,6 @@ use std::time::Duration;
 
 use crate::{Error, Log};
 
-/// The default of [`Fsync::Interval`]: 100 ms.
-pub(crate) const FSYNC_INTERVAL: Duration = Duration::from_millis(100);
 const FSYNC_INTERVAL_RANGE: std::ops::RangeInclusive<Duration> =
     Duration::from_millis(1)..=Duration::from_secs(3600);
 
@@ -25,23 +23,18 @@ const FSYNC_INTERVAL_RANGE: std::ops::RangeInclusive<Duration> =
 /// A power failure leaves a prefix of all writes, across topics, and [`Log::power_loss`] reports
 /// the possible loss. Creating or deleting a topic and completing a 64 MiB segment are synced under
 /// every policy.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Fsync {
     /// Syncs before each append or group of commits is acknowledged. Concurrent writers share one
-    /// `fsync` (group commit), so throughput grows with the number of producers.
+    /// `fsync` (group commit), so throughput grows with the number of producers. Consumers see a
+    /// record only once it is synced. This is the default.
+    #[default]
     EveryBatch,
     /// Syncs in the background, this long after the first unsynced write. The range is 1 ms to 1 h.
     Interval(Duration),
     /// Leaves syncing to the operating system, except for one sync when the log is closed.
     Never,
-}
-
-impl Default for Fsync {
-    /// Syncs every 100 ms.
-    fn default() -> Self {
-        Self::Interval(FSYNC_INTERVAL)
-    }
 }
 
 /// Which records are kept.
@@ -59,10 +52,10 @@ pub enum Retention {
 /// Options for opening a log.
 ///
 /// ```
-/// use keylane_log::{Fsync, Options};
+/// use keylane_log::{Options, Retention};
 ///
 /// let folder = tempfile::tempdir()?;
-/// let log = Options::new().fsync(Fsync::EveryBatch).open(folder.path())?;
+/// let log = Options::new().retention(Retention::Consumed).open(folder.path())?;
 /// # drop(log);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
@@ -91,12 +84,12 @@ impl Default for Options {
 }
 
 impl Options {
-    /// The defaults: fsync every 100 ms, everything kept, a missing folder is created.
+    /// The defaults: every write is synced, every record is kept, and a missing folder is created.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// When writes are synced to disk. Default: every 100 ms.
+    /// When writes are synced to disk. Default: before they are acknowledged.
     #[must_use]
     pub fn fsync(mut self, fsync: Fsync) -> Self {
         self.fsync = fsync;
@@ -139,6 +132,9 @@ impl Options {
     }
 
     /// Opens the log in `folder`, or creates one if the folder is missing or empty.
+    ///
+    /// On Unix, a new log is accessible only to its owner. Opening an existing log keeps its
+    /// group's access, and removes that of all other users.
     ///
     /// # Errors
     ///

@@ -10,7 +10,7 @@ use crate::error::Kind;
 use crate::partition::queue_of;
 use crate::record::RECORD_BYTES_MAX;
 use crate::shared::Shared;
-use crate::topic::{Placed, Topic};
+use crate::topic::{Placed, Topic, Unacknowledged};
 use crate::{Error, Record};
 
 /// The maximum size of a batch: 256 MiB. A batch is held in memory and written to the store as one
@@ -79,22 +79,33 @@ impl Producer {
         self.topic.queues[queue_of(key.as_ref(), self.queues()) as usize].id
     }
 
-    /// Appends one record, which is acknowledged when this returns. Batches are many times faster.
+    /// Appends one record, which is acknowledged when this returns.
     ///
-    /// May block, as [`append`](Self::append) does.
+    /// It blocks as [`append`](Self::append) does, by default until the record is synced. To send
+    /// many records from one thread, use a [`batch`](Self::batch), which takes a single sync.
     ///
     /// # Errors
     ///
     /// Fails like [`Batch::push`] and [`append`](Self::append).
     pub fn send(&self, record: &Record<'_>) -> Result<(QueueId, Offset), Error> {
+        let placed = self.acknowledge(self.write(record)?)?;
+        // One record was appended, so `placed` has exactly one element.
+        let one = self.appended(placed[0]);
+        Ok((one.queue, one.first))
+    }
+
+    /// Writes one record. The caller must pass the result to [`acknowledge`](Self::acknowledge).
+    pub(crate) fn write(&self, record: &Record<'_>) -> Result<Unacknowledged, Error> {
         let round_robin = self.round_robin.fetch_add(1, Ordering::Relaxed);
         let (index, _) = choose(&self.topic, record, round_robin, 0)?;
         let mut builder = BlockBuilder::default();
         builder.push(record);
-        let placed = self.topic.append(&self.shared.core, vec![(index, builder.seal())])?;
-        // One record was appended, so `placed` has exactly one element.
-        let one = self.appended(placed[0]);
-        Ok((one.queue, one.first))
+        self.topic.write(&self.shared.core, vec![(index, builder.seal())])
+    }
+
+    /// Waits until an append is as durable as the policy requires, and publishes it.
+    pub(crate) fn acknowledge(&self, append: Unacknowledged) -> Result<Vec<Placed>, Error> {
+        self.topic.acknowledge(&self.shared.core, append)
     }
 
     /// An empty batch for this topic.
@@ -112,15 +123,13 @@ impl Producer {
     }
 
     /// Appends a batch atomically, and leaves it empty. When this returns, the records are
-    /// acknowledged: they are written to the operating system, and synced if the
-    /// [`Fsync`](crate::Fsync) policy requires it. Within each queue, records keep the order in
-    /// which they were pushed.
+    /// acknowledged: they are synced to disk, unless another [`Fsync`](crate::Fsync) policy is
+    /// set. Within each queue, records keep the order in which they were pushed.
     ///
     /// Returns the offsets written to each queue, in queue order; none for an empty batch.
     ///
-    /// It blocks its thread while it writes: usually for microseconds, and for as long as an
-    /// `fsync` takes with [`Fsync::EveryBatch`](crate::Fsync::EveryBatch) or at the end of a 64 MiB
-    /// segment. On an async runtime, call it inside `tokio::task::spawn_blocking`.
+    /// It blocks its thread while it writes and syncs, typically for milliseconds. Concurrent
+    /// appends share a sync. On an async runtime, call it inside `tokio::task::spawn_blocking`.
     ///
     /// # Errors
     ///
@@ -142,7 +151,7 @@ impl Producer {
         if bodies.is_empty() {
             return Ok(Vec::new());
         }
-        let placed = self.topic.append(&self.shared.core, bodies)?;
+        let placed = self.acknowledge(self.topic.write(&self.shared.core, bodies)?)?;
         Ok(placed.into_iter().map(|one| self.appended(one)).collect())
     }
 

@@ -47,9 +47,8 @@ const METADATA_BYTES_MAX: usize = 64 << 10;
 /// causes [`ResetCause::OutOfRange`]. A damaged record is a fatal error of its queue; the other
 /// queues continue.
 ///
-/// The log's background thread writes commits. An acknowledged commit survives `kill -9`. Whether
-/// it survives a power failure depends on the [`Fsync`](crate::Fsync) policy. Any watermark is
-/// accepted, even one below the previous commit.
+/// The log's background thread writes commits. An acknowledged commit is as durable as a record:
+/// see [`Fsync`](crate::Fsync). Any watermark is accepted, even one below the previous commit.
 ///
 /// [`Log::source`]: crate::Log::source
 #[derive(Debug)]

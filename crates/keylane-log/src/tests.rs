@@ -2,6 +2,7 @@
 //! (`disk/memory.rs`).
 
 mod damage;
+mod durability;
 mod faults;
 mod model;
 mod recovery;

@@ -48,6 +48,15 @@ pub(crate) struct Placed {
     pub(crate) count: u64,
 }
 
+/// An append that is written, but neither acknowledged nor visible to readers yet.
+#[derive(Debug)]
+#[must_use]
+pub(crate) struct Unacknowledged {
+    placed: Vec<Placed>,
+    /// The stream's byte count after the append.
+    written: u64,
+}
+
 impl Queue {
     pub(crate) fn new(id: QueueId, begin: u64, end: u64) -> Self {
         Self { id, begin: AtomicU64::new(begin), end: AtomicU64::new(end) }
@@ -72,24 +81,34 @@ impl Topic {
         Self { number, name: name.into(), queues, subscribers, deleted }
     }
 
-    /// Atomically appends block bodies to their queues, and returns the assigned offsets.
-    ///
-    /// On success the records are written to the operating system, and under `Fsync::EveryBatch`
-    /// also synced.
-    pub(crate) fn append(
+    /// Atomically writes block bodies to their queues, without waiting for a sync.
+    pub(crate) fn write(
         &self,
         core: &Core,
         bodies: Vec<(u32, SealedBody)>,
-    ) -> Result<Vec<Placed>, Error> {
-        let doing = |error: Error| error.context(format!("append to topic {:?}", self.name));
+    ) -> Result<Unacknowledged, Error> {
         if self.deleted.load(Ordering::Acquire) {
             return Err(Error::new(Kind::NotFound, format!("topic {:?} was deleted", self.name)));
         }
         let written = core.wake_on_error(core.store.append(self.number, bodies, now_ms()));
-        let (placed, written) = written.map_err(doing)?;
-        core.acknowledge(written).map_err(doing)?;
-        self.publish(placed.iter().map(|one| (one.queue, one.base + one.count)));
-        Ok(placed)
+        let (placed, written) = written.map_err(|error| self.append_error(error))?;
+        Ok(Unacknowledged { placed, written })
+    }
+
+    /// Waits for a sync if the policy is `Fsync::EveryBatch`, then publishes the records and returns
+    /// their offsets.
+    pub(crate) fn acknowledge(
+        &self,
+        core: &Core,
+        append: Unacknowledged,
+    ) -> Result<Vec<Placed>, Error> {
+        core.acknowledge(append.written).map_err(|error| self.append_error(error))?;
+        self.publish(append.placed.iter().map(|one| (one.queue, one.base + one.count)));
+        Ok(append.placed)
+    }
+
+    fn append_error(&self, error: Error) -> Error {
+        error.context(format!("append to topic {:?}", self.name))
     }
 
     /// Raises the queues' end offsets to at least these values, and notifies the topic's sources.

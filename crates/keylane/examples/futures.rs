@@ -15,10 +15,12 @@ async fn main() -> Result<(), BoxError> {
     let log = Log::open(folder.path())?;
     log.create_topic("changes", 4)?;
     let producer = log.producer("changes")?;
+    let mut batch = producer.batch();
     for n in 0..10_000 {
-        let (account, change) = (format!("account-{}", n % 2_500), n.to_string());
-        producer.send(&Record::new().with_key(&account).with_payload(&change))?;
+        let account = format!("account-{}", n % 2_500);
+        batch.push(&Record::new().with_key(&account).with_payload(&n.to_string()))?;
     }
+    producer.append(&mut batch)?;
 
     let began = tokio::time::Instant::now();
     let listener = listen::async_handler((), async |message, ()| {

@@ -34,9 +34,11 @@ fn main() -> Result<(), BoxError> {
     let log = Log::open(folder.path())?;
     log.create_topic("changes", 2)?;
     let producer = log.producer("changes")?;
+    let mut batch = producer.batch();
     for n in 0..100 {
-        producer.send(&Record::new().with_key(&format!("account-{}", n % 10)))?;
+        batch.push(&Record::new().with_key(&format!("account-{}", n % 10)))?;
     }
+    producer.append(&mut batch)?;
 
     let (sender, seen) = mpsc::channel();
     let failures = sender.clone();

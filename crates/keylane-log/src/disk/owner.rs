@@ -5,9 +5,11 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
+use super::permissions;
+
 /// Opens a file for reading and writing. A new one belongs to the log's owner.
 pub(crate) fn open_or_create(folder: &Path, name: &str, truncate: bool) -> io::Result<File> {
-    let (path, mut options) = (folder.join(name), File::options());
+    let (path, mut options) = (folder.join(name), permissions::file_options(folder));
     options.read(true).write(true);
     // Change the owner only of a newly created file: an existing name may be a link to another
     // file.
@@ -19,11 +21,11 @@ pub(crate) fn open_or_create(folder: &Path, name: &str, truncate: bool) -> io::R
     }
 }
 
-/// Creates a subfolder that belongs to the log's owner, unless it exists.
+/// Creates a private subfolder that belongs to the log's owner, unless it exists.
 #[cfg(feature = "upgrade")]
 pub(crate) fn create_subfolder(folder: &Path, name: &str) -> io::Result<()> {
     let path = folder.join(name);
-    match std::fs::create_dir(&path) {
+    match permissions::private_folder().create(&path) {
         Err(_) if path.is_dir() => return Ok(()),
         created => created.map_err(super::named(name))?,
     }

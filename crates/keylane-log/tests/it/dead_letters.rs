@@ -24,7 +24,7 @@ fn send(sink: &mut LogDeadLetters, message: Message) -> Result<(), SourceError> 
     let (tell, told) = channel();
     let reason = DeadLetterReason::AttemptsExhausted("no such account".into());
     sink.send(DeadLetter::new(message, 4, reason), Ack::new(move |it| tell.send(it).unwrap()));
-    told.try_recv().unwrap()
+    told.recv().unwrap()
 }
 
 /// The only message of topic "dead", and its headers.

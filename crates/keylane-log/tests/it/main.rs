@@ -8,6 +8,7 @@ mod dead_letters;
 mod formats;
 mod lifecycle;
 mod operator;
+mod permissions;
 mod retention;
 mod source;
 mod support;

@@ -43,9 +43,11 @@ fn fill(folder: &Path, messages: impl Iterator<Item = (String, String)>) {
     let log = Log::open(folder).unwrap();
     log.create_topic("hooks", 2).unwrap();
     let producer = log.producer("hooks").unwrap();
+    let mut batch = producer.batch();
     for (key, payload) in messages {
-        producer.send(&Record::new().with_key(&key).with_payload(&payload)).unwrap();
+        batch.push(&Record::new().with_key(&key).with_payload(&payload)).unwrap();
     }
+    producer.append(&mut batch).unwrap();
 }
 
 struct Process {

@@ -44,9 +44,11 @@ fn one_member_shows_and_resolves_an_incident_of_another_among_fifty() {
     let (producer, (_running, ended)) = (log.producer("state").unwrap(), mpsc::channel::<()>());
     std::thread::spawn(move || {
         while ended.recv_timeout(Duration::from_secs(1)) == Err(RecvTimeoutError::Timeout) {
+            let mut batch = producer.batch();
             for record in (0..48).flat_map(|member| records(37 + member * 20)) {
-                _ = producer.send(&Record::new().with_payload(record.to_string().as_bytes()));
+                batch.push(&Record::new().with_payload(&record.to_string())).unwrap();
             }
+            _ = producer.append(&mut batch);
         }
     });
     let in_group = |service: Service| {

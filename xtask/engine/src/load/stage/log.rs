@@ -15,9 +15,9 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::thread;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use keylane_log::{Batch, Log, Producer, Record};
+use keylane_log::{Batch, Fsync, Log, Options, Producer, Record};
 use keylane_source::{Offset, Position, QueueId, Source};
 
 use super::{Producing, Stored, Writer};
@@ -31,6 +31,9 @@ const TOPIC: &str = "load";
 const CONTENT: &str = "content.txt";
 /// The number of records per append.
 const BATCH: usize = 256;
+/// Syncs in the background. If appends waited for the disk, its latency would limit the generator's
+/// rate and count as the consumer's latency.
+const FSYNC: Fsync = Fsync::Interval(Duration::from_millis(100));
 
 /// A log, its topic and the group that consumes it.
 pub(in crate::load) struct LogStage {
@@ -55,7 +58,7 @@ impl LogStage {
             }
         };
         let open = || -> Result<_, keylane_log::Error> {
-            let log = Log::open(&folder)?;
+            let log = Options::new().fsync(FSYNC).open(&folder)?;
             let queues = u32::try_from(workload.queues.len()).unwrap_or(u32::MAX);
             log.ensure_topic(TOPIC, queues)?;
             let producer = log.producer(TOPIC)?;

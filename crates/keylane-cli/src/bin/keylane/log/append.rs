@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use clap::Args;
 use keylane_cli::csv::{QueueBy, Rows};
 use keylane_cli::{Failure, Result};
-use keylane_log::{Batch, Log, Producer, Record};
+use keylane_log::{Batch, Producer, Record};
 use serde_json::{Value, json};
 
 use crate::output::{Progress, note, print};
@@ -138,7 +138,6 @@ fn json_key(text: &[u8], field: &str) -> std::result::Result<String, String> {
 }
 
 struct Writer {
-    log: Log,
     producer: Producer,
     batch: Batch,
     appended: u64,
@@ -155,14 +154,13 @@ impl Writer {
         }
         let producer = log.producer(topic)?;
         let (batch, progress) = (producer.batch(), Progress::start("appending"));
-        Ok(Self { log, producer, batch, appended: 0, progress })
+        Ok(Self { producer, batch, appended: 0, progress })
     }
 
-    /// Runs `read`, flushes the log, and returns the number of appended messages. An error says how
+    /// Runs `read`, appends the last batch, and returns the number of appended messages. An error says how
     /// many were appended before it occurred.
     fn fill(mut self, read: impl FnOnce(&mut Self) -> Result) -> Result<u64> {
         let result = read(&mut self).and_then(|()| self.flush());
-        self.log.sync()?;
         match (result, self.appended) {
             (Ok(()), count) => Ok(count),
             (Err(error), 0) => Err(Failure::Other(format!("{error}; nothing was appended"))),
