@@ -57,7 +57,7 @@ impl Node {
     pub(crate) fn new(consumer: Arc<Consumer>, member: Member, controls: Controls) -> Self {
         let of_tenant = Rule::new(Subject::tenant(""), Effect::Pause);
         let abilities = Abilities {
-            concurrency_max: consumer.concurrency_max(),
+            concurrency_max: Some(consumer.concurrency_max()),
             has_tenants: Some(consumer.count_matches(&of_tenant).is_ok()),
             has_sink: member.has_sink,
             has_state_topic: Some(member.group.is_some()),

@@ -71,9 +71,6 @@ impl EngineOptions {
     }
 
     pub(crate) fn apply(&self, mut builder: Builder, watch: &Arc<KeyWatch>) -> Builder {
-        // Holds need flow control. An empty list of rules enables it even if all other options are
-        // off.
-        builder = builder.rules([]);
         if self.routing.key.is_some() {
             // The routing function never returns an error, because the engine would retry the
             // message. A malformed message is dead-lettered later instead, when it is decoded for

@@ -168,8 +168,8 @@ impl Controls {
         let rules = rules.filter(|rule| !local.has(&rule.id)).chain(&local.rules);
         // Cap the concurrency limit instead of rejecting it: the file outlives a deployment, and
         // other members may have more workers.
-        let of_file = stored.limits.capped(consumer.concurrency_max());
-        let of_group = shared.limits.capped(consumer.concurrency_max());
+        let of_file = stored.limits.capped(Some(consumer.concurrency_max()));
+        let of_group = shared.limits.capped(Some(consumer.concurrency_max()));
         let limits = local.limits.over(of_group).over(of_file).over(self.configured);
         let wanted = Layer { rules: rules.cloned().collect(), limits, created: None };
         let rules = (wanted.rules != self.applied.rules)

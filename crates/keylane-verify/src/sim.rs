@@ -224,7 +224,7 @@ impl Simulation {
             .with_barriers(seed)
             .with_handover(seed);
         let plan = plan.with_flow_control(seed).with_tenants(seed).with_crashes(seed);
-        let plan = Arc::new(plan.with_newest_per_key(seed).with_two_orders(seed));
+        let plan = Arc::new(plan.with_newest_per_key(seed).with_two_orders(seed).with_limits(seed));
         let start = origin();
         crate::time::Clock.set_unix(start, Duration::ZERO);
         let mut world = World::new(Arc::clone(&plan), random, start, in_words);
@@ -431,7 +431,7 @@ impl Simulation {
             let Some(until) = process.waits_until() else { continue };
             world.check_timeouts(process.member);
             process.check_lag(world);
-            if process.source_loop.flow().is_some_and(|it| it.has_missed_timer(world.now, until)) {
+            if process.source_loop.flow().has_missed_timer(world.now, until) {
                 world.wrong(format!("{:?} sleeps through a timer of flow control", process.member));
             }
             if let Err(wrong) = process.source_loop.audit_rest(world.now, until, waits) {

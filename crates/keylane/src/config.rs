@@ -190,8 +190,8 @@ pub(crate) struct Config {
     pub(crate) refused: Refused,
     pub(crate) flow: FlowConfig,
     pub(crate) tenants: Option<Tenants>,
-    /// The initial rules, or `None` if the option `rules` was not set.
-    pub(crate) rules: Option<Vec<Rule>>,
+    /// The initial rules.
+    pub(crate) rules: Vec<Rule>,
     pub(crate) revoke_timeout: Duration,
     pub(crate) revoke_is_explicit: bool,
     pub(crate) stop_timeout: Duration,
@@ -255,7 +255,7 @@ impl Default for Config {
             refused: Refused::default(),
             flow: FlowConfig::default(),
             tenants: None,
-            rules: None,
+            rules: Vec::new(),
             revoke_timeout: Duration::from_secs(10),
             revoke_is_explicit: false,
             // A container usually has 30 s between SIGTERM and SIGKILL.
@@ -347,7 +347,7 @@ impl Config {
         self.check_key_options()?;
         self.check_newest_per_key(one_lane)?;
         self.tenants.iter().try_for_each(|tenants| tenants.limits.check())?;
-        Rule::check_all(self.rules.as_deref().unwrap_or_default(), self, has_sink)?;
+        Rule::check_all(&self.rules, self, has_sink)?;
         self.flow.check(&self.failure)?;
         self.failure.check(has_sink)
     }
@@ -392,11 +392,6 @@ impl Config {
             _ => return Ok(()),
         };
         Err(Error::config("newest_per_key", value, allowed))
-    }
-
-    /// Returns whether calls must be admitted by flow control.
-    pub(crate) fn has_flow_control(&self) -> bool {
-        self.flow.is_enabled() || self.tenants.is_some() || self.rules.is_some()
     }
 
     /// Returns how long a call must have run before a revocation or a stop assumes that it will not

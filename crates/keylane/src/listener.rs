@@ -13,8 +13,8 @@ use crate::config::{Ceiling, Config};
 use crate::error::Error;
 use crate::outcome::{BatchHandled, Deferred, Handled, Outcome};
 use crate::pipeline::{
-    AsyncTask, Call, CancelReason, CancelSignal, Flow, Permit, Permits, RunCursor, ShardCell,
-    Shared, Verdict, Verdicts,
+    AsyncTask, Call, CancelReason, CancelSignal, Flow, Permit, RunCursor, ShardCell, Shared,
+    Verdict, Verdicts,
 };
 use crate::ticket::Ticket;
 use crate::time::Clock;
@@ -293,10 +293,8 @@ pub struct Factory {
     pub(crate) is_thread_bound: bool,
     /// The async listener, or `None` for a blocking one. If set, `make` is never called.
     pub(crate) futures: Option<Arc<dyn Futures>>,
-    /// Limits concurrent calls and open tickets. Async listeners always have a limit.
-    pub(crate) permits: Option<Arc<Permits>>,
-    /// The flow control that governs `permits`, or `None` if flow control is off.
-    pub(crate) flow: Option<Arc<Flow>>,
+    /// The maximum number of concurrent futures, or `None` for a blocking listener.
+    pub(crate) open_max: Option<usize>,
     /// The source's tracer, for async listeners. For blocking listeners, `make` applies it.
     pub(crate) tracer: Option<Tracer>,
 }
@@ -315,8 +313,8 @@ pub(crate) trait Futures: Send + Sync {
 
 impl Factory {
     pub(crate) fn ceiling(&self, config: &Config) -> Ceiling {
-        match &self.permits {
-            Some(permits) => Ceiling { option: "open_max", calls: permits.limit() },
+        match self.open_max {
+            Some(calls) => Ceiling { option: "open_max", calls },
             None => Ceiling { option: "shards", calls: config.shards },
         }
     }
@@ -329,19 +327,11 @@ impl Factory {
         Self { make, tracer: Some(tracer), ..self }
     }
 
-    /// Adds the admission step, if an option needs it.
-    pub(crate) fn with_flow_control(&self, config: &Config, waker: &SourceWaker) -> Self {
-        if !config.has_flow_control() {
-            return self.clone();
-        }
+    /// Creates the flow control for this listener's calls.
+    pub(crate) fn flow_control(&self, config: &Config, waker: &SourceWaker) -> Arc<Flow> {
         let batch_max = if self.per_message { 1 } else { config.batch_max };
         let time = (Clock.now(), Clock.unix());
-        let flow = Flow::new(config, self.ceiling(config), batch_max, waker.clone(), time);
-        Self {
-            permits: Some(Arc::clone(&flow.permits)),
-            flow: Some(Arc::new(flow)),
-            ..self.clone()
-        }
+        Arc::new(Flow::new(config, self.ceiling(config), batch_max, waker.clone(), time))
     }
 
     fn per_message(make: impl Fn(usize) -> Made + Send + Sync + 'static) -> Self {
@@ -352,8 +342,7 @@ impl Factory {
             is_shared: false,
             is_thread_bound: false,
             futures: None,
-            permits: None,
-            flow: None,
+            open_max: None,
             tracer: None,
         }
     }
@@ -370,12 +359,12 @@ impl Factory {
         Self { is_shared: true, ..self }
     }
 
-    fn futures(per_message: bool, permits: Arc<Permits>, futures: impl Futures + 'static) -> Self {
+    fn futures(per_message: bool, open_max: usize, futures: impl Futures + 'static) -> Self {
         let make = |_| -> Made { unreachable!("futures handle the calls") };
         Self {
             per_message,
             futures: Some(Arc::new(futures)),
-            permits: Some(permits),
+            open_max: Some(open_max),
             ..Self::per_message(make)
         }
     }
@@ -393,7 +382,7 @@ pub(crate) struct Env<'a> {
     pub(crate) cell: &'a Arc<ShardCell>,
     pub(crate) shared: &'a Arc<Shared>,
     pub(crate) permit: Option<&'a Arc<Permit>>,
-    pub(crate) flow: Option<&'a Flow>,
+    pub(crate) flow: &'a Flow,
 }
 
 /// The engine's interface to all blocking listeners.
@@ -423,10 +412,11 @@ impl<L: Listener> Work for PerMessage<L> {
             if !call.advance_to(index) {
                 return;
             }
-            // End the call early if a message did not succeed, because flow control must see that
-            // result before the next message starts.
-            if let Some(flow) = env.flow.filter(|_| index > 0)
-                && !(verdicts.all_done() && call.may_continue(flow, env.shared.clock))
+            // End the call early if a message did not succeed, because active flow control must see
+            // that result before the next message starts.
+            if !env.flow.is_idle()
+                && index > 0
+                && !(verdicts.all_done() && call.may_continue(env.flow, env.shared.clock))
             {
                 return verdicts.return_from(call, index);
             }
@@ -449,9 +439,9 @@ impl<L: Listener> Work for PerMessage<L> {
                 Ok(Outcome::Done) if epoch.reported_losses.is_empty() => {}
                 handled => {
                     let verdict = Verdict::of(handled).unless_lost(epoch, all[index].offset());
-                    let stops = matches!(verdict, Verdict::Stop(_));
+                    let affects_others = matches!(verdict, Verdict::Stop(_) | Verdict::Held(..));
                     verdicts.decide(call, index, verdict);
-                    if stops {
+                    if affects_others {
                         return verdicts.return_from(call, index + 1);
                     }
                 }

@@ -130,8 +130,8 @@ pub struct CrashMetrics {
 #[non_exhaustive]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 pub struct FlowMetrics {
-    /// The current limit on concurrent calls. `None` if flow control is off, or if the listener
-    /// uses tickets and no limit is set.
+    /// The current limit on concurrent calls. `None` if the listener uses tickets and no limit is
+    /// set.
     pub concurrency_limit: Option<usize>,
     /// The state of the circuit breaker.
     pub breaker: BreakerState,

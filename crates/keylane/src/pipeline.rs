@@ -22,7 +22,7 @@ pub(crate) use execute::task::{AsyncTask, Ended};
 pub(crate) use flow::admission::Flow;
 pub use flow::cancel::CancelReason;
 pub(crate) use flow::cancel::CancelSignal;
-pub(crate) use flow::permits::{Permit, Permits};
+pub(crate) use flow::permits::Permit;
 pub(crate) use pull::crashes::Isolation;
 pub(crate) use pull::source_loop::SourceLoop;
 pub(crate) use shard::{Call, ONE_BY_ONE_MAX, RunCursor, Verdict, Verdicts};

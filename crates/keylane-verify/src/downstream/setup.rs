@@ -91,7 +91,7 @@ impl Setup {
                 group.join(self.member(unix, random.number()), self.source());
             }
             if let Some(change) = change.take_if(|_| now >= SECOND * self.seconds / 2) {
-                let flow = group.member(0).parts.source_loop.flow().expect("flow control is on");
+                let flow = group.member(0).parts.source_loop.flow();
                 change(flow, start + now);
             }
             group.run(|| false, |_| None);

@@ -43,7 +43,7 @@ fn by(number: fn(&Message) -> u64) -> Tenants {
 }
 
 fn limit_first(setup: &mut Setup, limits: Limits) {
-    setup.config.rules = Some(vec![Rule::new(Subject::tenant("0"), Effect::Limit(limits))]);
+    setup.config.rules = vec![Rule::new(Subject::tenant("0"), Effect::Limit(limits))];
 }
 
 /// The listener time of tenant 0, relative to that of tenant 1.

@@ -177,13 +177,7 @@ impl Driver {
                     process.group.member(0).wake_source(self.start + now);
                 }
                 What::Release => {
-                    let flow = process
-                        .group
-                        .member(0)
-                        .parts
-                        .source_loop
-                        .flow()
-                        .expect("flow control is on");
+                    let flow = process.group.member(0).parts.source_loop.flow();
                     flow.release_holds(None, self.start + now);
                 }
                 _ => {}
@@ -204,7 +198,7 @@ impl Driver {
         let rule =
             |tenant: u32| Rule::new(Subject::tenant(tenant.to_be_bytes().to_vec()), Effect::Pause);
         let source_loop = &mut consumer.parts.source_loop;
-        let flow = source_loop.flow().expect("flow control is on");
+        let flow = source_loop.flow();
         flow.set_rules(ruled.map(rule).collect(), self.start + now);
         let pauses = active().any(|incident| incident.what == What::Pause);
         if std::mem::replace(is_paused, pauses) == pauses {

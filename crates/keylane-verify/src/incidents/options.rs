@@ -35,7 +35,6 @@ impl Options {
             forwarder::settings().iter().for_each(|(name, value)| options.set(name, value));
         }
         let config = &mut options.config;
-        config.rules = Some(Vec::new());
         config.failure.give_up_after = scenario.give_up_after.or(config.failure.give_up_after);
         if scenario.has_decodable {
             config.decodable = Some(Arc::new(|message| message.payload() != Some(UNDECODABLE)));

@@ -23,7 +23,7 @@ pub(super) struct Sample {
 
 impl Sample {
     pub(super) fn take(source_loop: &SourceLoop, start: Instant, time: Duration) -> Self {
-        let flow = source_loop.flow().expect("flow control is on");
+        let flow = source_loop.flow();
         let metrics = flow.metrics(start + time);
         let tenants = source_loop.tenants(start + time);
         let tenants = |states: &[TenantState]| {

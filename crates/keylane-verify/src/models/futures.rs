@@ -11,10 +11,8 @@ use super::counts::now;
 use super::revoke::{begin_call, end_call, look_twice, ready};
 use super::source::Work;
 use crate::config::{Config, Mode};
-use crate::listener::Factory;
 use crate::listener::{AsyncContext, Executor, IntoListener, listen};
 use crate::outcome::Outcome;
-use crate::pipeline::Permits;
 use crate::pipeline::execute::pool::{self, Submit};
 use crate::pipeline::route::order::Order;
 use crate::pipeline::shared::Shared;
@@ -60,14 +58,16 @@ pub(super) fn future() {
 
 /// Another shard releases the only permit before, while or after a pool task requests it.
 pub(super) fn permit() {
-    let (now, permits) = (now(), Permits::new(1));
+    let now = now();
     let factory = listen::each(|_, _| Ok(Outcome::Done)).into_factory().expect("it is valid");
-    let factory = Factory { permits: Some(Arc::clone(&permits)), ..factory };
-    let config = Arc::new(Config { mode: Mode::QueueLocked, ..Config::default() });
+    let mut config = Config { mode: Mode::QueueLocked, ..Config::default() };
+    config.flow.concurrency_limit = Some(1);
+    let config = Arc::new(config);
+    let flow = factory.flow_control(&config, &SourceWaker::noop());
     let shared = Arc::new(Shared::new(Clock, SourceWaker::noop(), None, None, config.stop_timeout));
     let (sender, submitted) = crossbeam_channel::unbounded();
     let submit: Submit = Arc::new(move |cell| drop(sender.send(cell)));
-    let order = Order::new(&config, Some(submit), false, &factory);
+    let order = Order::new(&config, Some(submit), false, &factory, &flow);
     let cell = order.make_shard(0, &shared).expect("each queue has a shard");
 
     let (queue, mut chunk) = (QueueId::new("model", 0), ChunkBuilder::default());
@@ -77,7 +77,7 @@ pub(super) fn permit() {
     cell.shard.lock().offer(chunk.take(now).expect("it has a message"));
     cell.notify();
 
-    let permit = permits.acquire(1, 1, &cell);
+    let permit = flow.permits.acquire(1, 1, &cell);
     let other = thread::spawn(move || drop(permit));
     submitted.try_iter().for_each(|cell| pool::run(&cell));
     other.join().expect("it ends");

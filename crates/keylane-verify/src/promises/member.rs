@@ -66,16 +66,16 @@ impl Member {
             Listener::Each => listen::each(|_, _| Ok(Outcome::Done)).into_factory(),
             _ => listen::orderly(|_, _| OrderlyStatus::Success).into_factory(),
         };
-        let factory =
-            factory.expect("it is valid").with_flow_control(&config, &SourceWaker::noop());
+        let factory = factory.expect("it is valid");
+        let flow = factory.flow_control(&config, &SourceWaker::noop());
         let queue = |index| Queue {
             id: QueueId::new("promises", index),
             history: Arc::default(),
             reading: None,
         };
         Self {
-            cell: lay_out(&config, true, &factory).cells.remove(0),
-            flow: factory.flow.expect("flow control is on"),
+            cell: lay_out(&config, true, &factory, &flow).cells.remove(0),
+            flow,
             queues: [0, 1, 2].map(queue),
             epochs: 0,
             call: Arc::default(),

@@ -65,7 +65,7 @@ impl Plan {
         };
         self.options.flow.expire_tickets =
             self.options.flow.call_timeout.is_some() && seed.is_multiple_of(3);
-        self.calls_max = None;
+        self.has_limits = true;
         self.service_period = random.chance(0.7).then(|| self.chaos / random.pick(&[1, 3, 20]));
         self.options.flow.dead_letter_budget = random.chance(0.4).then(|| {
             DeadLetterBudget::default()
@@ -73,6 +73,20 @@ impl Plan {
                 .burst(random.pick(&[1, 20]))
                 .interval(random.time(MS, 100 * MS))
         });
+        self
+    }
+
+    /// Of the runs without flow-control options, gives an eighth a small concurrency limit. Another
+    /// eighth starts with idle flow control, and gets limits and holds only while it runs.
+    pub(super) fn with_limits(mut self, seed: u64) -> Self {
+        let limit = 1 + Random::new(seed.rotate_left(43)).index(24);
+        if self.has_limits || limit > 6 {
+            return self;
+        }
+        self.has_limits = true;
+        if limit <= 3 && self.open_max.is_none() {
+            self.options.flow.concurrency_limit = Some(limit.min(self.ceiling()));
+        }
         self
     }
 
@@ -84,7 +98,7 @@ impl Plan {
     pub(super) fn concurrency_limit(&self) -> Option<usize> {
         let flow = &self.options.flow;
         let limit = flow.concurrency_limit.or(flow.adaptive.map(|_| self.ceiling()));
-        limit.or(self.open_max).or(self.calls_max)
+        limit.or(self.open_max)
     }
 }
 

@@ -13,7 +13,7 @@ use super::world::{Item, OpenTicket, RunningCall, SharedWorld, World};
 use crate::config::Exhausted;
 use crate::listener::{Batch, BatchListener, Context, Factory, IntoListener, Listener, listen};
 use crate::outcome::{BatchHandled, BatchOutcome, Handled, Outcome};
-use crate::pipeline::{CancelReason, Permits};
+use crate::pipeline::CancelReason;
 
 /// The reason that the listener gives for skipping a message.
 pub(super) const SKIPPED: &str = "the simulation skips it";
@@ -27,7 +27,6 @@ pub(super) fn factory(world: &SharedWorld, member: MemberId, runtime: &Runtime) 
     if is_async {
         return futures::factory(world, member, runtime);
     }
-    let permits = world.lock().plan.calls_max.map(Permits::new);
     let world = world.clone();
     let make = move |shard| {
         let cache = world.lock().desk(member).handover.new_cache(shard);
@@ -43,7 +42,7 @@ pub(super) fn factory(world: &SharedWorld, member: MemberId, runtime: &Runtime) 
     let factory = factory.expect("no executor is needed");
     // The simulated listener instances keep no state of their own, so they can also be declared as
     // one shared closure.
-    Factory { is_shared, permits, ..factory }
+    Factory { is_shared, ..factory }
 }
 
 /// A shard's instance of the simulated listener.
@@ -89,7 +88,7 @@ impl Answer {
             () if std::mem::take(&mut world.is_stuck) => Self::of_stuck_key(world),
             () if may_defer && world.fault(faults.ticket) => Self::Ticket,
             () if world.is_service_down() || world.fault(faults.fail) => Self::Fail,
-            () if plan.options.has_flow_control() && world.fault(faults.retry_after) => {
+            () if plan.has_limits && world.fault(faults.retry_after) => {
                 Self::TryLater(world.random.time(Duration::from_micros(1), SECOND))
             }
             () if world.fault(faults.panic) => Self::Panic,

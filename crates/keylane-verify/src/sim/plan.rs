@@ -64,8 +64,8 @@ pub(super) struct Plan {
     pub(super) tenancy: super::tenants::Tenancy,
     /// Set if the listener is async: the maximum number of open futures.
     pub(super) open_max: Option<usize>,
-    /// The limit of concurrent calls and tickets, if the listener is not async.
-    pub(super) calls_max: Option<usize>,
+    /// Whether flow control can be active. If so, limits change and the listener asks for holds.
+    pub(super) has_limits: bool,
     /// The share of futures that are ready at their first poll.
     pub(super) ready_futures: f64,
     /// The maximum length of commit metadata.
@@ -145,8 +145,7 @@ impl Plan {
             tenancy: super::tenants::Tenancy::default(),
             open_max: draw_open_max(seed).filter(|_| orderly.is_none()),
             ready_futures: Random::new(seed.rotate_left(37)).pick(&[0.0, 0.0, 0.9, 0.99]),
-            calls_max: Some(1 + Random::new(seed.rotate_left(43)).index(24))
-                .filter(|&limit| limit <= 3),
+            has_limits: false,
             // Use a separate generator, so that the seed's other random choices do not change.
             metadata_max: Random::new(seed.rotate_left(7)).pick(&[0, 60, 4_096, 4_096]),
             has_transactions: Random::new(seed.rotate_left(29)).chance(0.4)
@@ -182,10 +181,10 @@ impl Plan {
              fetch {fetch_max}, in flight {in_flight_max} ({in_flight_bytes_max} bytes, queue \
              {queue_in_flight_max:?}), span {span_max}, commit {commit_interval:?} \
              {commit_count:?}, start {start_from:?}, out of range {out_of_range:?}, no key \
-             {no_key:?}, futures {:?} (ready {}), calls {:?}, metadata {}, transactions {}, outages {}, revoke {revoke_timeout:?}, stop {stop_timeout:?}, {failure:?}\n{faults:?}\n{:?}, service period {:?}, {:?}, {:?}",
+             {no_key:?}, futures {:?} (ready {}), limits {:?}, metadata {}, transactions {}, outages {}, revoke {revoke_timeout:?}, stop {stop_timeout:?}, {failure:?}\n{faults:?}\n{:?}, service period {:?}, {:?}, {:?}",
             self.open_max,
             self.ready_futures,
-            self.calls_max,
+            self.has_limits,
             self.metadata_max,
             self.has_transactions,
             self.outages,

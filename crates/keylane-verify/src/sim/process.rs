@@ -109,7 +109,8 @@ impl Process {
         let of_pool = if pool.is_some() { config.shards } else { 0 };
         let parts = Parts::new(&config, source.waker(), plan.has_sink, &factory, pool);
         let Parts { shared, source_loop, shard_threads, pending_letters } = parts;
-        let permits = source_loop.flow().map(|it| Arc::clone(&it.permits)).or(factory.permits);
+        let takes_permits = plan.has_limits || plan.open_max.is_some();
+        let permits = takes_permits.then(|| Arc::clone(&source_loop.flow().permits));
         let workers = shard_threads.into_iter().enumerate();
         let workers = workers.map(|(thread, own)| SimWorker::new(own, world, (member, thread)));
         let of_pool =
@@ -262,15 +263,15 @@ impl Process {
                 world.wrong(format!("{:?} skips a message while its breaker is open", self.member));
             }
         }
-        if let Some(flow) = self.source_loop.flow() {
-            super::flow::change_limits(flow, &self.world);
+        if self.world.lock().plan.has_limits {
+            super::flow::change_limits(self.source_loop.flow(), &self.world);
             self.change_rules(&self.world);
         }
     }
 
     /// Returns how often the circuit breaker has opened, if it is open now.
     fn open_breaker(&self) -> Option<u64> {
-        let view = self.source_loop.flow()?.view();
+        let view = self.source_loop.flow().view();
         view.is_open.then_some(view.openings)
     }
 
@@ -285,10 +286,8 @@ impl Process {
         }
     }
 
-    /// Checks that calls and tickets stay within the concurrency limit, and occasionally changes
-    /// the limit.
+    /// Checks that calls and tickets stay within the concurrency limit.
     fn check_limit(&self) {
-        let Some(permits) = &self.permits else { return };
         let mut world = self.world.lock();
         let Some(limit) = world.plan.concurrency_limit() else { return };
         let calls = &world.desks[self.member.0 as usize].calls;
@@ -299,10 +298,6 @@ impl Process {
         if open > limit {
             world.wrong(format!("{:?} has {open} calls and tickets, limit {limit}", self.member));
         }
-        let changes = self.source_loop.flow().is_none() && world.fault(0.002);
-        let changed = changes.then(|| 1 + world.random.index(limit));
-        drop(world);
-        changed.into_iter().for_each(|limit| permits.set_limit(limit));
     }
 
     fn step_sink(&mut self) {

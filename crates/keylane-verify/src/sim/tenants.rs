@@ -128,7 +128,7 @@ impl Plan {
             rules: random.pick(&[0.0, 0.002, 0.02]),
             mixes_batches: Random::new(seed ^ 0x313D).chance(0.5),
         };
-        (self.options.rules, self.calls_max) = (Some(Vec::new()), None);
+        self.has_limits = true;
         self.tenancy.is_down &= !self.routes && self.orderly.is_none() && self.tenancy.tenants > 1;
         if seed % 4 == 1 && self.orderly.is_none() {
             self.make_calls_cheap();
@@ -327,7 +327,7 @@ impl World {
 impl Process {
     /// Occasionally replaces the rules, and removes them when the faults end.
     pub(super) fn change_rules(&self, world: &super::world::SharedWorld) {
-        let Some(flow) = self.source_loop.flow() else { return };
+        let flow = self.source_loop.flow();
         let mut world = world.lock();
         let (chance, had_rules) =
             (world.plan.tenancy.rules, !world.desk(self.member).tenants.rules.is_empty());

@@ -63,11 +63,11 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     /// [`Error::is_config`] if the options are invalid, in which case nothing was started. Any
     /// other error means that a thread could not be created; those already started were shut down.
     pub fn start(mut self, listener: impl IntoListener) -> Result<Consumer, Error> {
-        let factory = listener.into_factory()?;
+        let mut factory = listener.into_factory()?;
         if let Some(open_max) = self.open_max {
             let value = format!("{open_max} with a blocking listener");
             let error = || Error::config("open_max", value, "an async listener");
-            factory.permits.as_ref().ok_or_else(error)?.set_limit(open_max.get());
+            *factory.open_max.as_mut().ok_or_else(error)? = open_max.get();
         }
         if factory.futures.is_some() && !self.has_shards {
             // With an async listener, shard threads only spawn futures, so one per core is enough.

@@ -7,9 +7,9 @@ use crate::config::{Adaptive, CircuitBreaker, DeadLetterBudget, Rate, Rule, Tena
 
 /// # Flow control
 ///
-/// These options apply to every mode and kind of listener. All are off by default.
+/// These options apply to every mode and kind of listener.
 ///
-/// If any of them is set, the limits can be changed on the running [`Consumer`](crate::Consumer).
+/// The limits can also be set on the running [`Consumer`](crate::Consumer).
 /// While a consumer-wide limit is reached, each call takes a lock that all shards share.
 impl<S, M> ConsumerBuilder<S, M> {
     /// Sets how long a call, including its ticket, may take; 1 ms to 24 h.
@@ -141,10 +141,10 @@ impl<S, M> ConsumerBuilder<S, M> {
         self
     }
 
-    /// Sets the initial rules, which apply from the first call. Even an empty list enables
-    /// [`Consumer::set_rules`](crate::Consumer::set_rules).
+    /// Sets the initial rules, which apply from the first call.
+    /// [`Consumer::set_rules`](crate::Consumer::set_rules) replaces them.
     pub fn rules(mut self, rules: impl IntoIterator<Item = Rule>) -> Self {
-        self.config.rules = Some(rules.into_iter().collect());
+        self.config.rules = rules.into_iter().collect();
         self
     }
 }

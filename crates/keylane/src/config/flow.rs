@@ -214,7 +214,7 @@ impl DeadLetterBudget {
     }
 }
 
-/// The flow-control options. If none is set, the consumer has no admission step.
+/// The flow-control options.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) struct FlowConfig {
     pub(crate) call_timeout: Option<Duration>,
@@ -229,10 +229,6 @@ pub(crate) struct FlowConfig {
 }
 
 impl FlowConfig {
-    pub(crate) fn is_enabled(&self) -> bool {
-        *self != Self::default()
-    }
-
     /// Returns whether a limit applies to the consumer as a whole.
     pub(crate) fn has_limit(&self) -> bool {
         self.concurrency_limit.is_some() || self.rate_limit.is_some() || self.adaptive.is_some()

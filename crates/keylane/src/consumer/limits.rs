@@ -8,30 +8,28 @@ use super::Consumer;
 use crate::config::{Limits, Rate, Rule};
 use crate::control::TenantUsage;
 use crate::error::Error;
-use crate::pipeline::Flow;
 
 /// # Limits and rules
 ///
-/// These can be changed at run time, if the consumer was started with any flow-control option.
-/// These methods do not block.
+/// These can be changed at run time. The methods do not block.
 impl Consumer {
     /// Sets or removes the [concurrency limit](crate::ConsumerBuilder::concurrency_limit). A lower
     /// limit takes effect as running calls end. With adaptive concurrency it is the upper bound.
     ///
     /// # Errors
     ///
-    /// [`Error::is_config`] if the value is out of range or flow control is off. Nothing changes.
+    /// [`Error::is_config`] if the value is out of range. Nothing changes.
     pub fn set_concurrency_limit(&self, calls: Option<usize>) -> Result<(), Error> {
-        let flow = self.flow("concurrency_limit")?;
+        let flow = &self.threads.flow;
         calls.map_or(Ok(()), |calls| flow.ceiling.check(calls))?;
         flow.set_concurrency_limit(calls, self.threads.shared.clock.now());
         Ok(())
     }
 
     /// Returns the highest concurrency limit that the consumer accepts, which is its `open_max` or
-    /// `shards`; `None` if flow control is off.
-    pub fn concurrency_max(&self) -> Option<usize> {
-        self.threads.flow.as_ref().map(|flow| flow.ceiling.calls)
+    /// `shards`.
+    pub fn concurrency_max(&self) -> usize {
+        self.threads.flow.ceiling.calls
     }
 
     /// Sets or removes the consumer's [rate limit](crate::ConsumerBuilder::rate_limit).
@@ -41,7 +39,7 @@ impl Consumer {
     /// Same as [`set_concurrency_limit`](Self::set_concurrency_limit).
     pub fn set_rate_limit(&self, rate: Option<Rate>) -> Result<(), Error> {
         rate.map_or(Ok(()), Rate::check_for_consumer)?;
-        self.flow("rate_limit")?.set_rate_limit(rate, self.threads.shared.clock.now());
+        self.threads.flow.set_rate_limit(rate, self.threads.shared.clock.now());
         Ok(())
     }
 
@@ -53,7 +51,7 @@ impl Consumer {
     /// Same as [`set_concurrency_limit`](Self::set_concurrency_limit).
     pub fn set_key_rate_limit(&self, rate: Option<Rate>) -> Result<(), Error> {
         rate.map_or(Ok(()), Rate::check_for_key)?;
-        self.flow("key_rate_limit")?.set_key_rate_limit(rate, self.threads.shared.clock.now());
+        self.threads.flow.set_key_rate_limit(rate, self.threads.shared.clock.now());
         Ok(())
     }
 
@@ -74,7 +72,7 @@ impl Consumer {
         let named: ahash::HashMap<_, _> = named.into_iter().collect();
         named.values().chain(&others).try_for_each(|it| Limits::default().rate(*it).check())?;
         let no_tenants = || Error::config("tenants", "capped", "a consumer with tenants");
-        let table = self.flow("tenants")?.tenants.as_ref().ok_or_else(no_tenants)?;
+        let table = self.threads.flow.tenants.as_ref().ok_or_else(no_tenants)?;
         table.set_caps(named, others, self.threads.shared.clock.now());
         Ok(())
     }
@@ -82,7 +80,7 @@ impl Consumer {
     /// Returns the tenants that are waiting, are held, or have had a call since this method was
     /// last called.
     pub fn take_tenant_usage(&self) -> Vec<TenantUsage> {
-        let table = self.threads.flow.as_ref().and_then(|flow| flow.tenants.as_ref());
+        let table = self.threads.flow.tenants.as_ref();
         table.map(|table| table.take_usage(self.threads.shared.clock.now())).unwrap_or_default()
     }
 
@@ -99,12 +97,12 @@ impl Consumer {
     ///
     /// # Errors
     ///
-    /// [`Error::is_config`] if a rule is invalid, needs tenants or a dead-letter sink that the
-    /// consumer lacks, or flow control is off. Nothing changes.
+    /// [`Error::is_config`] if a rule is invalid, or needs tenants or a dead-letter sink that the
+    /// consumer lacks. Nothing changes.
     pub fn set_rules(&self, rules: impl IntoIterator<Item = Rule>) -> Result<(), Error> {
-        let (rules, flow): (Vec<_>, _) = (rules.into_iter().collect(), self.flow("rules")?);
+        let rules: Vec<_> = rules.into_iter().collect();
         Rule::check_all(&rules, &self.threads.config, self.threads.shared.has_sink)?;
-        flow.set_rules(rules, self.threads.shared.clock.now());
+        self.threads.flow.set_rules(rules, self.threads.shared.clock.now());
         Ok(())
     }
 
@@ -124,7 +122,7 @@ impl Consumer {
 
     /// Returns the rules that are in force.
     pub fn rules(&self) -> Vec<Rule> {
-        self.threads.flow.as_ref().map(|flow| flow.rules().all().to_vec()).unwrap_or_default()
+        self.threads.flow.rules().all().to_vec()
     }
 
     /// Holds back new calls for the given `delay`, at most a day. The hold applies to the given
@@ -134,10 +132,9 @@ impl Consumer {
     ///
     /// # Errors
     ///
-    /// [`Error::is_config`] if flow control is off, or if it names a tenant and the consumer has
-    /// none.
+    /// [`Error::is_config`] if it names a tenant and the consumer has none.
     pub fn hold(&self, tenant: Option<&[u8]>, delay: Duration) -> Result<(), Error> {
-        let flow = self.flow("hold")?;
+        let flow = &self.threads.flow;
         let now = self.threads.shared.clock.now();
         match (tenant, &flow.tenants) {
             (None, _) => flow.hold_all(delay, now),
@@ -153,14 +150,6 @@ impl Consumer {
     /// many holds it has ended.
     pub fn release_holds(&self, tenant: Option<&[u8]>) -> usize {
         let now = self.threads.shared.clock.now();
-        self.threads.flow.as_ref().map_or(0, |flow| flow.release_holds(tenant, now))
-    }
-
-    fn flow(&self, option: &'static str) -> Result<&Flow, Error> {
-        self.threads.flow.as_deref().ok_or_else(|| {
-            let allowed =
-                "a consumer started with a flow-control option, such as concurrency_limit";
-            Error::config(option, "changed while flow control is off", allowed)
-        })
+        self.threads.flow.release_holds(tenant, now)
     }
 }

@@ -11,7 +11,7 @@ use super::message_trace::{BatchTrace, succeeded};
 use super::{Batch, Context, Env, Factory, Futures, IntoListener};
 use crate::error::Error;
 use crate::outcome::{BatchHandled, Handled};
-use crate::pipeline::{AsyncTask, Call, CancelReason, CancelSignal, Ended, Permits, Run};
+use crate::pipeline::{AsyncTask, Call, CancelReason, CancelSignal, Ended, Run};
 
 /// The default limit on concurrent futures.
 const OPEN_MAX: usize = 1_000;
@@ -256,11 +256,11 @@ impl<E, F, K> AsyncListener<E, F, K> {
         AsyncListener { executor, handle: around(handle), open_max, _kind }
     }
 
-    fn permits(&self) -> Result<Arc<Permits>, Error> {
+    fn checked_open_max(&self) -> Result<usize, Error> {
         if self.open_max == 0 {
             return Err(Error::config("open_max", 0, "at least 1"));
         }
-        Ok(Permits::new(self.open_max))
+        Ok(self.open_max)
     }
 }
 
@@ -277,10 +277,10 @@ where
     Fut: Future<Output = Handled> + Send + 'static,
 {
     fn into_factory(self) -> Result<Factory, Error> {
-        let permits = self.permits()?;
+        let open_max = self.checked_open_max()?;
         let (executor, handle) = (self.executor?, Arc::new(self.handle));
         let run = move |task| run_messages(task, Arc::clone(&handle));
-        Ok(Factory::futures(true, permits, Spawner { executor, run }))
+        Ok(Factory::futures(true, open_max, Spawner { executor, run }))
     }
 }
 
@@ -291,10 +291,10 @@ where
     Fut: Future<Output = BatchHandled> + Send + 'static,
 {
     fn into_factory(self) -> Result<Factory, Error> {
-        let permits = self.permits()?;
+        let open_max = self.checked_open_max()?;
         let (executor, handle) = (self.executor?, Arc::new(self.handle));
         let run = move |task| run_batches(task, Arc::clone(&handle));
-        Ok(Factory::futures(false, permits, Spawner { executor, run }))
+        Ok(Factory::futures(false, open_max, Spawner { executor, run }))
     }
 }
 

@@ -102,7 +102,8 @@ impl TestCall {
     }
 
     fn env(&self) -> Env<'_> {
-        Env { cell: &self.parts.cell, shared: &self.parts.shared, permit: None, flow: None }
+        let Standalone { cell, shared, flow, .. } = &self.parts;
+        Env { cell, shared, permit: None, flow }
     }
 }
 

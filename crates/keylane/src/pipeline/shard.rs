@@ -193,7 +193,7 @@ pub(crate) struct ShardSettings {
     /// A call for one lane may collect messages of its key that did not arrive consecutively.
     pub(crate) gathers_keys: bool,
     pub(crate) seed: u64,
-    pub(crate) flow: Option<Arc<Flow>>,
+    pub(crate) flow: Arc<Flow>,
 }
 
 /// The state machine of one shard.
@@ -205,7 +205,7 @@ pub(crate) struct Shard {
     in_flight: InFlight,
     scheduler: Scheduler,
     splitter: Splitter,
-    flow: Option<Box<ShardFlow>>,
+    flow: ShardFlow,
     tenants: Option<Box<TenantQueues>>,
     /// The timer and the permit that the shard's thread or pool task is already waiting for. Async
     /// tasks check this to avoid needless wake-ups.
@@ -222,7 +222,7 @@ pub(crate) struct Shard {
 
 impl Shard {
     pub(crate) fn new(settings: ShardSettings) -> Self {
-        let has_tenants = settings.flow.as_ref().is_some_and(|flow| flow.tenants.is_some());
+        let has_tenants = settings.flow.tenants.is_some();
         Self {
             intake: Intake::default(),
             lanes: Lanes::default(),
@@ -231,7 +231,7 @@ impl Shard {
                 Pace::new(settings.per_message, settings.batch_max),
                 settings.newest_per_key,
             ),
-            flow: settings.flow.as_ref().map(|flow| ShardFlow::new(flow, settings.index)),
+            flow: ShardFlow::new(&settings.flow, settings.index),
             tenants: has_tenants.then(Box::default),
             splitter: Splitter::new(settings.batch_max),
             driver: Driver::default(),

@@ -8,7 +8,7 @@ use super::shared::chunk::{Route, Tag};
 use super::shared::epoch::Epoch;
 use super::shared::gate::GateState;
 use super::threads::Parts;
-use super::{Call, Run, ShardCell, Shared};
+use super::{Call, Flow, Run, ShardCell, Shared};
 use crate::config::Config;
 use crate::listener::{IntoListener, listen};
 use crate::outcome::Outcome;
@@ -17,6 +17,7 @@ pub(crate) struct Standalone {
     pub(crate) call: Call,
     pub(crate) cell: Arc<ShardCell>,
     pub(crate) shared: Arc<Shared>,
+    pub(crate) flow: Arc<Flow>,
 }
 
 impl Standalone {
@@ -32,7 +33,8 @@ impl Standalone {
             call.tags.push(Tag::new(Route::Key, 0, None));
             call.messages.push(message);
         }
-        Self { call, cell: Arc::clone(parts.shard_threads[0].home()), shared: parts.shared }
+        let cell = Arc::clone(parts.shard_threads[0].home());
+        Self { call, cell, shared: parts.shared, flow: Arc::clone(parts.source_loop.flow()) }
     }
 
     pub(crate) fn cancel(&self) {

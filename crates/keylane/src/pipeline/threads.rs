@@ -42,7 +42,7 @@ pub(crate) struct Threads {
     pub(crate) shared: Arc<Shared>,
     pub(crate) source_loop: Arc<Mutex<SourceLoop>>,
     pub(crate) handles: Handles,
-    pub(crate) flow: Option<Arc<Flow>>,
+    pub(crate) flow: Arc<Flow>,
     pub(crate) config: Arc<Config>,
 }
 
@@ -94,7 +94,7 @@ impl Threads {
             source_loop.order.route_on(pool);
         }
         let handles = Handles { handles: Mutex::default(), ended };
-        let flow = source_loop.flow().cloned();
+        let flow = Arc::clone(source_loop.flow());
         let source_loop = Arc::new(Mutex::new(source_loop));
         let started = Self { shared, source_loop, handles, flow, config: Arc::clone(&config) };
         let all = started.start_spill(&mut spawner, scratch, &config).and_then(|()| {
@@ -277,25 +277,32 @@ impl Parts {
         factory: &Factory,
         pool: Option<Submit>,
     ) -> Self {
-        let factory = &factory.with_flow_control(config, &waker);
-        let mut layout = lay_out(config, has_sink, factory);
-        let order = Order::new(config, pool, has_sink, factory);
+        let flow = &factory.flow_control(config, &waker);
+        let mut layout = lay_out(config, has_sink, factory, flow);
+        let order = Order::new(config, pool, has_sink, factory, flow);
         // The channel needs no bound: there is at most one dead letter per message in flight.
         let (letters, pending_letters) = has_sink.then(unbounded).unzip();
         let observer = config.observer.clone();
         let shared = Arc::new(Shared::new(Clock, waker, letters, observer, config.stop_timeout));
-        if let Some(tenants) = factory.flow.as_ref().and_then(|flow| flow.tenants.as_ref()) {
+        if let Some(tenants) = &flow.tenants {
             tenants.connect(layout.cells.iter().cloned());
         }
         let threads = layout.cells.iter().zip(layout.sharing.drain(..));
         let shard_threads = threads.filter_map(|(cell, sharing)| {
-            let worker = Worker::new(Arc::clone(&shared), factory.clone());
+            let worker = Worker::new(Arc::clone(&shared), factory.clone(), Arc::clone(flow));
             ShardThread::new(Arc::clone(cell), sharing, worker)
         });
         let shard_threads = shard_threads.collect();
         let now = Clock.now();
-        let source_loop =
-            SourceLoop::new(Arc::clone(config), Arc::clone(&shared), order, layout, factory, now);
+        let source_loop = SourceLoop::new(
+            Arc::clone(config),
+            Arc::clone(&shared),
+            order,
+            layout,
+            factory,
+            flow,
+            now,
+        );
         Self { shared, source_loop, shard_threads, pending_letters }
     }
 }

@@ -22,7 +22,7 @@ fn a_rule_takes_a_hanging_key_when_its_call_ends_and_covers_what_is_not_fetched(
         let (rig, latch, letters) = (Rig::with_queues(1), Latch::new(), Letters::default());
         rig.produce_all(q(0), ["t/K"; 10]);
         let builder = rig.builder().batch_max(1).failure(no_retry()).dead_letters(letters.clone());
-        let builder = if has_tenants { builder.tenants(by_prefix()) } else { builder.rules([]) };
+        let builder = if has_tenants { builder.tenants(by_prefix()) } else { builder };
         let release = latch.clone();
         let consumer = kind.start(&rig, builder, move |it| match it.offset {
             0 if release.is_open() => Step::Fail,

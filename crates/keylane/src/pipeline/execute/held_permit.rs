@@ -71,8 +71,8 @@ mod tests {
         let (mut config, now) = (Config { shards: 3, ..Config::default() }, Clock.now());
         config.flow.concurrency_limit = Some(2);
         let factory = listen::each(|_, _| Ok(Outcome::Done)).into_factory().unwrap();
-        let factory = factory.with_flow_control(&config, &SourceWaker::noop());
-        let (cells, flow) = (lay_out(&config, false, &factory).cells, factory.flow.unwrap());
+        let flow = factory.flow_control(&config, &SourceWaker::noop());
+        let cells = lay_out(&config, false, &factory, &flow).cells;
         let acquire = |shard: usize| HeldPermit::acquire(&flow.permits, &cells[shard], 1, now);
         let (held, _other) = (acquire(0).unwrap(), acquire(1).unwrap());
         assert!(held.time_slice().is_zero());

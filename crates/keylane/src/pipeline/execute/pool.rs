@@ -55,14 +55,15 @@ pub(crate) struct Task {
     consuming: AtomicBool,
     /// `None` after the shard has shut down.
     worker: Mutex<Option<Worker>>,
-    permits: Option<Arc<Permits>>,
+    permits: Arc<Permits>,
     slice: Duration,
 }
 
 impl Task {
     pub(crate) fn new(submit: Submit, worker: Worker, slice: Duration) -> Self {
         let (shared, consuming) = (Arc::clone(&worker.shared), AtomicBool::new(false));
-        let (permits, worker) = (worker.permits().cloned(), Mutex::new(Some(worker)));
+        let permits = Arc::clone(worker.permits());
+        let worker = Mutex::new(Some(worker));
         Self { submit, shared, consuming, worker, permits, slice }
     }
 
@@ -132,7 +133,7 @@ impl Task {
         let (gate, now) = (self.shared.gate.state(), self.shared.clock.now());
         match gate {
             _ if cell.has_exited() => false,
-            _ if self.permits.as_ref().is_some_and(|permits| permits.has_grant(cell.index)) => true,
+            _ if self.permits.has_grant(cell.index) => true,
             GateState::Paused => false,
             GateState::Closed => true,
             GateState::Open => cell.shard.lock().has_work(now, until),

@@ -314,7 +314,7 @@ fn enter_call(
 fn notify_if_work_remains(worker: &Worker, cell: &Arc<ShardCell>) {
     let shared = &worker.shared;
     let has_work = cell.waiting() > 0 || cell.shard.lock().has_work(shared.clock.now(), None);
-    let has_grant = || worker.permits().is_some_and(|permits| permits.has_grant(cell.index));
+    let has_grant = || worker.permits().has_grant(cell.index);
     if has_work || has_grant() || shared.gate.is_stopping() {
         cell.notify();
     }

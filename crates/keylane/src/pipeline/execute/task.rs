@@ -51,7 +51,7 @@ pub(crate) struct AsyncTask {
     permit: Option<Permit>,
     per_message: bool,
     tracer: Option<Tracer>,
-    flow: Option<Arc<Flow>>,
+    flow: Arc<Flow>,
     call: Arc<Call>,
     /// The index of the call's current message.
     index: usize,
@@ -79,6 +79,7 @@ impl AsyncTask {
         call: Arc<Call>,
         permit: Permit,
         factory: &Factory,
+        flow: &Arc<Flow>,
     ) -> Self {
         let now = shared.clock.now();
         Self {
@@ -87,7 +88,7 @@ impl AsyncTask {
             permit: Some(permit),
             per_message: factory.per_message,
             tracer: factory.tracer.clone(),
-            flow: factory.flow.clone(),
+            flow: Arc::clone(flow),
             call,
             index: 0,
             runs: RunCursor::default(),
@@ -153,7 +154,7 @@ impl AsyncTask {
     }
 
     fn timeout(&self) -> Option<Duration> {
-        self.flow.as_ref()?.call_timeout
+        self.flow.call_timeout
     }
 
     /// Returns the error for an aborted future if it timed out, or `None` if it was cancelled.
@@ -171,8 +172,8 @@ impl AsyncTask {
         if index == call.len() || !self.verdicts.all_done() || !call.advance_to(index) {
             return None;
         }
-        let flow = self.flow.as_ref().filter(|_| index > 0);
-        let is_admitted = flow.is_none_or(|it| call.may_continue(it, self.shared.clock));
+        let is_admitted =
+            self.flow.is_idle() || index == 0 || call.may_continue(&self.flow, self.shared.clock);
         let epoch = &self.runs.at(&call.runs, index).epoch;
         if !is_admitted || !self.shared.gate.admits() || !epoch.is_open() {
             self.verdicts.return_from(call, index);
@@ -346,9 +347,9 @@ fn start_next(
     call: &mut Arc<Call>,
     out: &mut Effects,
 ) -> Next {
-    match shard.has_flow_control() {
-        true => shard.next_call_if(now, call, out, |_| permit.is_some_and(Permit::renew)),
-        false => shard.next_call(now, call, out),
+    match shard.is_flow_idle() {
+        true => shard.next_call(now, call, out),
+        false => shard.next_call_if(now, call, out, |_| permit.is_some_and(Permit::renew)),
     }
 }
 

@@ -144,7 +144,7 @@ impl ShardThread {
     /// Returns until when the thread should ignore new chunks. Returns `None` unless the shard is
     /// waiting for a permit that should be free soon.
     fn end_of_nap(&mut self, now: Instant) -> Option<Instant> {
-        let slice = self.worker.permits()?.time_slice();
+        let slice = self.worker.permits().time_slice();
         if slice < NAP.1
             || self.home.owner().is_none()
             || !self.home.shard.lock().driver.needs_permit

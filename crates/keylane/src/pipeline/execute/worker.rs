@@ -8,8 +8,8 @@
 //! listener, the worker only starts the first call of each [`AsyncTask`].
 //!
 //! Two things outside the shard decide whether a call may start: the *gate*, which says whether the
-//! consumer is running, paused, draining or stopped, and a *permit*, if the number of concurrent
-//! calls is limited.
+//! consumer is running, paused, draining or stopped, and a *permit*. A blocking call needs no permit
+//! while flow control is idle.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -20,6 +20,7 @@ use super::held_permit::HeldPermit;
 use super::task::AsyncTask;
 use crate::listener::{Env, Factory, Work};
 use crate::observer::Event;
+use crate::pipeline::flow::admission::Flow;
 use crate::pipeline::flow::permits::Permits;
 use crate::pipeline::flow::tenants::TenantTable;
 use crate::pipeline::shard::{self, Call, Driver, Shard, Verdicts};
@@ -48,6 +49,7 @@ const WANTED_MAX: usize = 32;
 pub(crate) struct Worker {
     pub(crate) shared: Arc<Shared>,
     factory: Factory,
+    flow: Arc<Flow>,
     /// The listener's instance. `None` before the factory has created it, and again after a panic.
     listener: Option<Box<dyn Work>>,
     /// The factory's last attempt to create a listener failed or panicked.
@@ -55,7 +57,7 @@ pub(crate) struct Worker {
     pub(crate) call: Arc<Call>,
     verdicts: Verdicts,
     out: Effects,
-    /// The permit of the current call, if calls are limited.
+    /// The permit of the current call, if it needs one.
     permit: Option<HeldPermit>,
     /// Whether the thread currently takes no messages from the [shared
     /// channel](Self::shares_channel). This is set when the thread fails to get a permit. Any
@@ -64,10 +66,11 @@ pub(crate) struct Worker {
 }
 
 impl Worker {
-    pub(crate) fn new(shared: Arc<Shared>, factory: Factory) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>, factory: Factory, flow: Arc<Flow>) -> Self {
         Self {
             shared,
             factory,
+            flow,
             listener: None,
             lacks_listener: false,
             call: Arc::default(),
@@ -98,11 +101,10 @@ impl Worker {
         let gate = self.shared.gate.state();
         let now = self.shared.clock.now();
         self.permit.take_if(|permit| !permit.may_start(cell.index, now));
-        if self.permit.is_some()
-            && shard.driver.needs_permit
-            && let Some(permits) = &self.factory.permits
-        {
-            permits.withdraw(cell.index); // A stealer queued the shard for a second permit.
+        let takes_permit = self.is_async() || !shard.is_flow_idle();
+        if shard.driver.needs_permit && (self.permit.is_some() || !takes_permit) {
+            // A stealer has queued the shard for a second permit, or the limit has ended.
+            self.flow.permits.withdraw(cell.index);
         }
         shard.driver = Driver::default();
         let cuts = shard.cuts();
@@ -113,7 +115,7 @@ impl Worker {
                 GateState::Paused => break Next::Wait(None),
                 GateState::Open | GateState::Draining => {}
             }
-            let shard::Next::Wait(until) = self.begin(cell, &mut shard, now) else {
+            let shard::Next::Wait(until) = self.begin(cell, &mut shard, takes_permit, now) else {
                 break Next::Call;
             };
             if gate == GateState::Draining && is_empty && shard.is_drained() {
@@ -124,11 +126,11 @@ impl Worker {
                 break Next::Wait(until);
             }
         };
-        if let Some(permits) = &self.factory.permits
-            && next != Next::Call
-        {
+        if next != Next::Call {
             self.permit = None;
-            self.record_wait(permits, cell, &mut shard, next, now);
+            if takes_permit {
+                self.record_wait(cell, &mut shard, next, now);
+            }
         }
         let slice_left =
             self.permit.as_ref().map_or(Duration::ZERO, |permit| permit.slice_left(now));
@@ -148,16 +150,9 @@ impl Worker {
 
     /// Records in the shard when its thread will wake up, and passes any permit that the shard
     /// cannot use to other shards.
-    fn record_wait(
-        &self,
-        permits: &Permits,
-        cell: &ShardCell,
-        shard: &mut Shard,
-        next: Next,
-        now: Instant,
-    ) {
+    fn record_wait(&self, cell: &ShardCell, shard: &mut Shard, next: Next, now: Instant) {
         if !shard.driver.needs_permit {
-            permits.withdraw(cell.index);
+            self.flow.permits.withdraw(cell.index);
         }
         if let Next::Wait(until) = next {
             shard.driver.wakes_at = until;
@@ -175,10 +170,19 @@ impl Worker {
     }
 
     /// Starts the shard's next call if there is one, and acquires a permit for it if required.
-    fn begin(&mut self, cell: &Arc<ShardCell>, shard: &mut Shard, now: Instant) -> shard::Next {
-        let Some(permits) = &self.factory.permits else {
+    fn begin(
+        &mut self,
+        cell: &Arc<ShardCell>,
+        shard: &mut Shard,
+        takes_permit: bool,
+        now: Instant,
+    ) -> shard::Next {
+        if !takes_permit {
+            self.permit = None;
+            self.skips_shared_channel = false;
             return shard.next_call(now, &mut self.call, &mut self.out);
-        };
+        }
+        let permits = &self.flow.permits;
         let wanted_max = if self.factory.futures.is_some() { WANTED_MAX } else { 1 };
         let mut permit = None;
         let mut is_denied = false;
@@ -205,7 +209,7 @@ impl Worker {
         let permit =
             self.permit.take().and_then(HeldPermit::into_permit).expect("the call has a permit");
         let call = std::mem::take(&mut self.call);
-        futures.spawn(AsyncTask::new(cell, &self.shared, call, permit, &self.factory));
+        futures.spawn(AsyncTask::new(cell, &self.shared, call, permit, &self.factory, &self.flow));
         true
     }
 
@@ -225,8 +229,7 @@ impl Worker {
                 return self.verdicts.return_from(&self.call, from);
             };
             let permit = self.permit.as_ref().map(HeldPermit::shared);
-            let flow = self.factory.flow.as_deref();
-            let env = Env { cell, shared: &self.shared, permit, flow };
+            let env = Env { cell, shared: &self.shared, permit, flow: &self.flow };
             let call = &self.call;
             let verdicts = &mut self.verdicts;
             let run = || listener.run(call, from..end, env, verdicts);
@@ -273,18 +276,17 @@ impl Worker {
         self.permit.as_ref().map_or(Duration::ZERO, HeldPermit::time_slice)
     }
 
-    pub(super) fn permits(&self) -> Option<&Arc<Permits>> {
-        self.factory.permits.as_ref()
+    pub(super) fn permits(&self) -> &Arc<Permits> {
+        &self.flow.permits
     }
 
-    /// Returns whether the worker runs blocking calls under flow control, from a channel that all
-    /// threads read.
-    pub(super) fn shares_channel(&self, cell: &ShardCell) -> bool {
-        self.factory.flow.is_some() && !self.is_async() && cell.owner().is_none()
+    /// Returns whether the worker runs blocking calls from a channel that all threads read.
+    fn shares_channel(&self, cell: &ShardCell) -> bool {
+        !self.is_async() && cell.owner().is_none()
     }
 
     pub(super) fn tenants(&self) -> Option<&TenantTable> {
-        self.factory.flow.as_ref()?.tenants.as_ref()
+        self.flow.tenants.as_ref()
     }
 
     /// Returns whether the listener is async, so that the worker only spawns tasks.

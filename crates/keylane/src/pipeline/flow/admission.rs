@@ -13,6 +13,10 @@
 //! Time is passed in as an argument, and the source thread calls [`Flow::tick`] when a timer is
 //! due. The lock order is shard → flow → permits. While no limit is reached, a successful call
 //! [takes neither the flow lock nor the permits lock](calls).
+//!
+//! Flow control is *idle* while no limit, hold or rule is in force, and no option needs to see
+//! every call. Blocking calls then take no permit, so a limit that is set later counts only the
+//! calls that start after it.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -70,6 +74,8 @@ pub(crate) struct Flow {
     /// instead of stopping the consumer.
     gives_up: bool,
     is_adaptive: bool,
+    /// Whether an option needs to see every call, so that flow control is never idle.
+    watches_calls: bool,
     hide_keys: bool,
     batch_max: usize,
     waker: SourceWaker,
@@ -84,6 +90,9 @@ pub(crate) struct Flow {
 struct Published {
     /// The version of the current [`View`].
     version: AtomicU64,
+    is_idle: AtomicBool,
+    /// Whether `State::due` is set.
+    has_timer: AtomicBool,
     is_metered: AtomicBool,
     is_limited: AtomicBool,
     wants_successes: AtomicBool,
@@ -202,13 +211,18 @@ impl Flow {
             decodable: config.decodable.clone(),
             gives_up: config.failure.exhausted != Exhausted::Stop,
             is_adaptive: options.adaptive.is_some(),
+            watches_calls: options.breaker().is_some()
+                || options.call_timeout.is_some()
+                || options.dead_key_after.is_some()
+                || budget.is_some()
+                || config.tenants.is_some(),
             hide_keys: config.hide_keys,
             waker,
             published: Published::default(),
             lease: TokenLease::new(now),
             state: Mutex::new(state),
         };
-        flow.set_rules(config.rules.clone().unwrap_or_default(), now);
+        flow.set_rules(config.rules.clone(), now);
         flow
     }
 
@@ -218,6 +232,21 @@ impl Flow {
 
     pub(crate) fn view(&self) -> View {
         self.state.lock().view
+    }
+
+    #[inline]
+    pub(crate) fn is_idle(&self) -> bool {
+        self.published.is_idle.load(Ordering::SeqCst)
+    }
+
+    /// Returns whether a [`tick`](Self::tick) could have anything to do.
+    #[inline]
+    pub(crate) fn needs_ticks(&self) -> bool {
+        !self.is_idle() || self.published.has_timer.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn is_breaker_open(&self) -> bool {
+        !self.is_idle() && self.view().is_open
     }
 
     #[inline]
@@ -248,6 +277,9 @@ impl Flow {
 
     /// Returns how many messages the rate limit allows in `time`, or `None` without a rate limit.
     pub(crate) fn messages_in(&self, time: Duration) -> Option<usize> {
+        if self.is_idle() {
+            return None;
+        }
         Some(self.state.lock().limiter.rate()?.tokens_in(time))
     }
 
@@ -304,6 +336,7 @@ impl Flow {
             breaker.reset(state.now);
         }
         state.due = self.apply_limits(state);
+        set(&self.published.has_timer, state.due.is_some());
         state.lent = self.lease.begin(state.spare, state.now);
         let of_tenants = self.tenants.as_ref().map(|tenants| tenants.tick(now));
         self.publish(state);
@@ -345,6 +378,9 @@ impl Flow {
     /// Returns when the next [`tick`](Self::tick) is due. Any change that brings this deadline
     /// forward wakes the source thread.
     pub(crate) fn next_due(&self) -> Option<Instant> {
+        if !self.needs_ticks() {
+            return None;
+        }
         let due = self.state.lock().due;
         due.into_iter().chain(self.tenants.as_ref().and_then(TenantTable::next_due)).min()
     }
@@ -385,6 +421,7 @@ impl Flow {
         let due = if has_changed { Some(state.now) } else { due };
         if due.is_some_and(|due| state.due.is_none_or(|planned| due < planned)) {
             state.due = due;
+            set(&self.published.has_timer, true);
             drop(state);
             self.waker.wake();
         }
@@ -414,6 +451,9 @@ impl Flow {
         set(&self.published.is_metered, is_metered);
         set(&self.published.is_limited, is_limited);
         set(&self.published.wants_successes, wants_successes);
+        let has_rules = state.limits_keys || !state.rules.all().is_empty();
+        let is_active = self.watches_calls || is_metered || wants_successes || has_rules;
+        set(&self.published.is_idle, !is_active);
         let limits = self.limits(state).unwrap_or(WorkerLimits::all(usize::MAX));
         self.tenants.iter().for_each(|tenants| tenants.set_limits(limits));
         // With a thread per shard, the number of threads already enforces the ceiling.

@@ -21,6 +21,7 @@
 //! | [`spill`] | when parked messages move to disk |
 //! | [`stall`] | reports a queue that stays at a limit |
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use keylane_source::{FetchLimits, Message};
@@ -47,6 +48,7 @@ use self::window::{Window, Workers};
 use crate::config::Config;
 use crate::listener::Factory;
 use crate::observer::Event;
+use crate::pipeline::flow::admission::Flow;
 use crate::pipeline::shard::SpillPlan;
 
 /// Controls how often a full window of messages is refilled. The source thread is woken each time
@@ -87,8 +89,8 @@ pub(crate) struct Backpressure {
 
 /// Granting and releasing budget.
 impl Backpressure {
-    pub(crate) fn new(config: &Config, factory: &Factory, now: Instant) -> Self {
-        let (policy, workers) = (Policy::new(config), Workers::new(config, factory));
+    pub(crate) fn new(config: &Config, factory: &Factory, flow: &Arc<Flow>, now: Instant) -> Self {
+        let (policy, workers) = (Policy::new(config), Workers::new(config, factory, flow));
         let max = Used { messages: config.in_flight_max, bytes: config.in_flight_bytes_max };
         let window = || Window::new(max.messages, workers.window_min(), now);
         Self {
@@ -330,7 +332,8 @@ mod tests {
         let (config, now) = (Config { shards: 1, ..Config::default() }, crate::time::Clock.now());
         let listener = listen::each(|_: &Message, _| Ok(Outcome::Done));
         let factory = listener.into_factory().expect("no executor is needed");
-        let mut backpressure = Backpressure::new(&config, &factory, now);
+        let flow = factory.flow_control(&config, &keylane_source::SourceWaker::noop());
+        let mut backpressure = Backpressure::new(&config, &factory, &flow, now);
         let mut account = backpressure.open();
         backpressure.divide(std::iter::once(account.used));
         let limit = (0..).find_map(|_| backpressure.grant(&mut account).admit(1).err());

@@ -124,7 +124,7 @@ pub(crate) struct SourceLoop {
     lock_wait: LockWait,
     stalls: Stalls,
     utilization: Utilization,
-    flow: Option<FlowTimer>,
+    flow: FlowTimer,
     isolator: Option<Box<Isolator>>,
     health: SourceHealth,
     /// The readiness last reported to the observer.
@@ -154,6 +154,7 @@ impl SourceLoop {
         order: Order,
         layout: Layout,
         factory: &Factory,
+        flow: &Arc<Flow>,
         now: Instant,
     ) -> Self {
         let mut isolator = None;
@@ -163,7 +164,7 @@ impl SourceLoop {
         }
         Self {
             queues: Queues::default(),
-            backpressure: Backpressure::new(&config, factory, now),
+            backpressure: Backpressure::new(&config, factory, flow, now),
             order,
             router: Router::new(layout.recipients, layout.chunk_max),
             shards: Shards::new(layout.cells.into_iter()),
@@ -182,7 +183,7 @@ impl SourceLoop {
             lock_wait: LockWait::default(),
             stalls: Stalls::new(now + TICK),
             utilization: Utilization::default(),
-            flow: FlowTimer::new(factory),
+            flow: FlowTimer::new(factory, flow),
             isolator,
             health: SourceHealth::new(now),
             is_ready: false,
@@ -193,8 +194,8 @@ impl SourceLoop {
         }
     }
 
-    pub(crate) fn flow(&self) -> Option<&Arc<Flow>> {
-        self.flow.as_ref().map(|timer| &timer.flow)
+    pub(crate) fn flow(&self) -> &Arc<Flow> {
+        &self.flow.flow
     }
 
     pub(crate) fn shards(&self) -> &Shards {
@@ -319,10 +320,7 @@ impl SourceLoop {
     fn admit_backlogs(&mut self, source: &mut dyn Source, now: Instant) {
         self.sweep(source, now);
         self.isolate(source, now);
-        let has_canary = match self.flow() {
-            Some(flow) if self.queues.have_backlogs() => flow.take_canary(now),
-            _ => false,
-        };
+        let has_canary = self.queues.have_backlogs() && self.flow().take_canary(now);
         let (queues, mut cx) = self.queues_and_context(source, now);
         queues.admit_backlogs(has_canary, &mut cx);
         queues.hold_fetches(&mut cx);
@@ -347,9 +345,9 @@ impl SourceLoop {
     fn run_timers(&mut self, source: &mut dyn Source, now: Instant) {
         let (queues, mut cx) = self.queues_and_context(source, now);
         queues.tick(&mut cx);
-        if let Some(flow) = &mut self.flow {
+        if self.flow.needs_tick() {
             let is_idle = self.backpressure.total().messages == 0 && !self.queues.have_backlogs();
-            flow.tick(&self.shards, &self.shared, is_idle);
+            self.flow.tick(&self.shards, &self.shared, is_idle);
         }
         self.end_futile_lingering(now);
     }
@@ -556,7 +554,7 @@ impl SourceLoop {
     fn next_timer(&self) -> Option<Instant> {
         let isolation = self.isolator.as_ref().and_then(|isolator| isolator.next_due());
         let due = [self.shared.timers.next_due(), self.slow_calls.next_at(), isolation];
-        let flow = self.flow.as_ref().and_then(FlowTimer::next_due);
+        let flow = self.flow.next_due();
         due.into_iter().flatten().chain(flow).chain(self.backpressure.next_due()).min()
     }
 

@@ -16,6 +16,7 @@
 //! retries, commits, shutdown) is the same in every mode.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use keylane_source::Message;
 use rayon::ThreadPool;
@@ -31,6 +32,7 @@ use crate::pipeline::execute::pool::{Submit, Task};
 use crate::pipeline::execute::steal::Stealer;
 use crate::pipeline::execute::thread::Sharing;
 use crate::pipeline::execute::worker::Worker;
+use crate::pipeline::flow::admission::Flow;
 use crate::pipeline::shard::{Shard, ShardSettings};
 use crate::pipeline::shared::Shared;
 use crate::pipeline::shared::chunk::{Route, Target};
@@ -74,6 +76,7 @@ pub(crate) struct QueueShards {
     pub(crate) config: Arc<Config>,
     pub(crate) has_sink: bool,
     pub(crate) factory: Factory,
+    pub(crate) flow: Arc<Flow>,
 }
 
 /// The shards and channels that a consumer starts with.
@@ -93,12 +96,14 @@ impl Order {
         pool: Option<Submit>,
         has_sink: bool,
         factory: &Factory,
+        flow: &Arc<Flow>,
     ) -> Self {
         match (config.mode, pool) {
             (Mode::QueueLocked, Some(pool)) => {
                 let config = Arc::clone(config);
                 let factory = factory.clone();
-                Self::QueueLocked(QueueShards { pool, config, has_sink, factory })
+                let flow = Arc::clone(flow);
+                Self::QueueLocked(QueueShards { pool, config, has_sink, factory, flow })
             }
             (Mode::Concurrent, _) => Self::Concurrent,
             (Mode::KeySharded | Mode::QueueLocked, _) => Self::KeySharded(Keys::new(config)),
@@ -168,9 +173,9 @@ impl Order {
 
 impl QueueShards {
     fn make_shard(&self, slot: usize, shared: &Arc<Shared>) -> Arc<ShardCell> {
-        let worker = Worker::new(Arc::clone(shared), self.factory.clone());
+        let worker = Worker::new(Arc::clone(shared), self.factory.clone(), Arc::clone(&self.flow));
         let task = Task::new(Arc::clone(&self.pool), worker, self.config.slice);
-        let settings = shard_settings(&self.config, slot, self.has_sink, &self.factory);
+        let settings = shard_settings(&self.config, slot, self.has_sink, &self.factory, &self.flow);
         Arc::new(ShardCell::new(slot, Shard::new(settings), RunsOn::Pool(Box::new(task))))
     }
 }
@@ -180,17 +185,10 @@ fn shard_settings(
     index: usize,
     has_sink: bool,
     factory: &Factory,
+    flow: &Arc<Flow>,
 ) -> ShardSettings {
-    let is_single = factory.per_message
-        && match factory.flow {
-            // Limit each call to one message if flow control admits messages one by one. Do the
-            // same if the `linger` option is set, because a listener of single messages gains
-            // nothing from waiting for a call to fill.
-            Some(_) => config.flow.has_limit() || !config.linger.is_zero(),
-            // The listener may defer each message with a ticket, and each ticket needs its own
-            // permit.
-            None => factory.permits.is_some() && factory.futures.is_none(),
-        };
+    // A limit admits the messages of a single-message listener one by one.
+    let is_single = factory.per_message && config.flow.has_limit();
     ShardSettings {
         index,
         batch_max: if is_single { 1 } else { config.batch_max },
@@ -201,7 +199,8 @@ fn shard_settings(
         parks: config.parks(),
         newest_per_key: config.newest_per_key.is_some(),
         is_stealable: false,
-        linger: config.linger,
+        // A listener of single messages gains nothing from waiting for a call to fill.
+        linger: if factory.per_message { Duration::ZERO } else { config.linger },
         crowded_from: match factory.futures.is_some() && !factory.per_message {
             true => OPEN_BATCHES.div_ceil(config.shards).max(OPEN_BATCHES_PER_SHARD),
             false => usize::MAX,
@@ -216,7 +215,7 @@ fn shard_settings(
             && config.batch_max > 1
             && config.tenants.is_none(),
         seed: config.seed.wrapping_add(index as u64),
-        flow: factory.flow.clone(),
+        flow: Arc::clone(flow),
     }
 }
 
@@ -226,7 +225,12 @@ pub(crate) fn needs_pool(mode: Mode) -> bool {
 }
 
 /// Creates the shards and channels that exist from the start.
-pub(crate) fn lay_out(config: &Config, has_sink: bool, factory: &Factory) -> Layout {
+pub(crate) fn lay_out(
+    config: &Config,
+    has_sink: bool,
+    factory: &Factory,
+    flow: &Arc<Flow>,
+) -> Layout {
     let now = Clock.now();
     let threads = if needs_pool(config.mode) { 0 } else { config.shards };
     let parkers: Vec<_> = (0..threads).map(|_| Arc::new(Parker::new())).collect();
@@ -248,7 +252,7 @@ pub(crate) fn lay_out(config: &Config, has_sink: bool, factory: &Factory) -> Lay
             let steals = factory.is_shared && !config.pin_shards && config.shards > 1;
             for index in 0..config.shards {
                 let mailbox = Mailbox::new(config.channel_capacity);
-                let settings = shard_settings(config, index, has_sink, factory);
+                let settings = shard_settings(config, index, has_sink, factory, flow);
                 let settings = ShardSettings { is_stealable: steals, ..settings };
                 let owner = if factory.futures.is_none() {
                     Some(Owner::new(index, steals.then(|| Arc::clone(&idle)), now))
@@ -274,7 +278,7 @@ pub(crate) fn lay_out(config: &Config, has_sink: bool, factory: &Factory) -> Lay
             let mailbox = Mailbox::new(config.channel_capacity * config.shards);
             layout.chunk_max = if factory.per_message { 1 } else { config.batch_max };
             for index in 0..config.shards {
-                let mut settings = shard_settings(config, index, has_sink, factory);
+                let mut settings = shard_settings(config, index, has_sink, factory, flow);
                 settings.batch_max = layout.chunk_max;
                 layout.cells.push(threaded(index, settings, &mailbox, None));
                 layout.sharing.push(Sharing::Channel(Arc::clone(&idle)));

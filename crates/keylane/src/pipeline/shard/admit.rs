@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use std::task::Waker;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use keylane_source::Message;
 
@@ -42,8 +42,8 @@ pub(super) struct ShardFlow {
 }
 
 impl ShardFlow {
-    pub(super) fn new(shared: &Arc<Flow>, shard: usize) -> Box<Self> {
-        Box::new(Self {
+    pub(super) fn new(shared: &Arc<Flow>, shard: usize) -> Self {
+        Self {
             shared: Arc::clone(shared),
             shard,
             view: View::default(),
@@ -54,7 +54,7 @@ impl ShardFlow {
             next_probe: Probe::Newest,
             rules: Arc::default(),
             ruled_rates: RuledRates::default(),
-        })
+        }
     }
 
     /// Returns the hash that identifies the message's key in flow control. It uses the routing key,
@@ -76,13 +76,11 @@ impl ShardFlow {
 }
 
 impl Shard {
-    pub(crate) fn has_flow_control(&self) -> bool {
-        self.flow.is_some()
-    }
-
-    /// Returns how long the consumer's breaker has been open in total.
-    pub(super) fn outage_time(&self, now: Instant) -> Duration {
-        self.flow.as_ref().map_or(Duration::ZERO, |flow| flow.shared.outage_time(now))
+    /// Returns whether calls may start without admission: flow control is idle, and the shard has
+    /// applied the end of its last limit.
+    #[inline]
+    pub(crate) fn is_flow_idle(&self) -> bool {
+        self.flow.shared.is_idle() && !self.flow.is_stale() && !self.scheduler.rotates_keys()
     }
 
     /// Waits until the shard has applied the rules under which a tenant was just admitted. A rule
@@ -90,8 +88,8 @@ impl Shard {
     /// pause may also skip its messages, and the shard must not deliver those messages before it
     /// has applied the change.
     pub(super) fn await_rules(&mut self, rule_changes: u64, now: Instant) {
-        if let Some(flow) = self.flow.as_ref().filter(|it| it.view.rule_changes < rule_changes) {
-            drop(flow.shared.rules()); // Held by the change until it has updated the view.
+        if self.flow.view.rule_changes < rule_changes {
+            drop(self.flow.shared.rules()); // Held by the change until it has updated the view.
             self.sync_flow(now);
         }
     }
@@ -99,7 +97,10 @@ impl Shard {
     /// Applies changes of flow control to the lanes: a breaker that has opened, released delays, a
     /// new rate limit per key, or new rules.
     pub(super) fn sync_flow(&mut self, now: Instant) {
-        let Some(flow) = self.flow.as_mut().filter(|flow| flow.is_stale()) else { return };
+        let flow = &mut self.flow;
+        if !flow.is_stale() {
+            return;
+        }
         let before = std::mem::replace(&mut flow.view, flow.shared.view());
         if flow.view.openings != before.openings {
             flow.next_probe = Probe::Newest;
@@ -130,12 +131,12 @@ impl Shard {
         acquire: impl FnOnce(usize) -> bool,
     ) -> Next {
         let (ready, usual) = (self.lanes.ready_lanes(), self.scheduler.pace().messages());
-        if self.flow.as_ref().is_some_and(|flow| flow.view.is_open) {
+        if self.flow.view.is_open {
             self.sort_all(now); // Any key may be chosen as the breaker's probe.
             self.purge_lanes(now, out);
         }
         let has_new_keys = self.lanes.ready_lanes() > ready;
-        let flow = self.flow.as_mut().expect("flow control is on");
+        let flow = &mut self.flow;
         let has_arrivals = std::mem::take(&mut flow.has_arrivals);
         let has_new_keys = has_new_keys || (has_arrivals && flow.view.is_open);
         if has_new_keys {
@@ -165,7 +166,7 @@ impl Shard {
         if !is_split && self.tenants.as_ref().is_none_or(|tenants| !tenants.has_runnable()) {
             self.scheduler.stop_lingering();
         }
-        let flow = &self.flow.as_ref().expect("flow control is on").shared;
+        let flow = &self.flow.shared;
         flow.refund(admission, call.len(), now);
         // A future's timeout starts with its first poll instead.
         if let Some(timeout) = flow.call_timeout.filter(|_| !self.settings.has_futures) {
@@ -177,15 +178,14 @@ impl Shard {
     #[cold]
     fn fill_probe(&mut self, fill: &mut Fill<'_>) {
         self.sort_all(fill.now);
-        let flow = self.flow.as_mut().expect("flow control is on");
-        self.lanes.choose_probe(flow.next_probe, &mut self.random);
-        flow.next_probe = flow.next_probe.next();
+        self.lanes.choose_probe(self.flow.next_probe, &mut self.random);
+        self.flow.next_probe = self.flow.next_probe.next();
         self.fill_from_lanes(true, fill);
     }
 
     #[inline]
     pub(super) fn limits_keys(&self) -> bool {
-        self.flow.as_ref().is_some_and(|flow| flow.view.limits_keys)
+        self.flow.view.limits_keys
     }
 
     /// Takes a token from the rate limit of the message's key. Returns `None` on success, or else
@@ -198,7 +198,10 @@ impl Shard {
         epoch: &Epoch,
         now: Instant,
     ) -> Option<Instant> {
-        let flow = self.flow.as_mut().filter(|flow| flow.view.limits_keys)?;
+        let flow = &mut self.flow;
+        if !flow.view.limits_keys {
+            return None;
+        }
         if let LaneName::Key(key) = tag.own_name(message, epoch)
             && let Some(until) = flow.ruled_rates.take_token(key, &flow.rules, now)
         {

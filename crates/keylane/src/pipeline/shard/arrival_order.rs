@@ -82,7 +82,7 @@ impl Shard {
     /// Chooses between order of arrival and fair order. Also finds long calls that have bypassed
     /// the tenant table, and counts them in their tenants' usage.
     pub(super) fn choose_order(&mut self, now: Instant) {
-        let Self { flow: Some(flow), tenants: Some(queues), .. } = self else { return };
+        let Self { flow, tenants: Some(queues), .. } = self else { return };
         let (Some(table), pace) = (&flow.shared.tenants, self.scheduler.pace()) else { return };
         let may = !flow.shared.is_limited() && !table.needs_fair_order() && !queues.has_spilled();
         let waits = self.settings.has_futures && self.settings.per_message && pace.messages() == 1;
@@ -220,7 +220,7 @@ impl Shard {
     /// shard applies the change, those messages could bypass the table and run.
     fn has_unapplied_rules(&mut self) -> bool {
         let changes = self.by_tenant().1.rule_changes();
-        self.flow.as_ref().is_some_and(|flow| flow.view.rule_changes < changes)
+        self.flow.view.rule_changes < changes
     }
 
     fn is_watched(&mut self, tenant: TenantId) -> bool {

@@ -26,7 +26,7 @@ const MISSES_MAX: usize = 256;
 
 impl Shard {
     pub(super) fn by_tenant(&mut self) -> (&mut TenantQueues, &TenantTable) {
-        let table = self.flow.as_ref().and_then(|flow| flow.shared.tenants.as_ref());
+        let table = self.flow.shared.tenants.as_ref();
         self.tenants.as_deref_mut().zip(table).expect("the consumer has tenants")
     }
 
@@ -59,7 +59,7 @@ impl Shard {
     /// Moves the oldest pending messages to their tenants' backlogs. `most` limits how many.
     pub(super) fn sort_some_by_tenant(&mut self, mut most: usize, now: Instant) {
         if self.intake.pending_messages() > 0 {
-            self.flow.iter_mut().for_each(|flow| flow.has_arrivals = true);
+            self.flow.has_arrivals = true;
         }
         while most > 0
             && let Some(mut chunk) = self.intake.pop_chunk()
@@ -245,7 +245,7 @@ impl Shard {
     }
 
     pub(super) fn is_outage(&self) -> bool {
-        self.flow.as_ref().is_some_and(|flow| flow.view.is_open)
+        self.flow.view.is_open
     }
 
     /// Adds an admitted tenant's messages to the call. If no message can run, the tenant's
@@ -365,7 +365,7 @@ impl Shard {
     /// Returns whether a notice from the tenant table is pending, or a backlog has to be checked
     /// against the rules.
     pub(super) fn has_tenant_updates(&self) -> bool {
-        let table = self.flow.as_ref().and_then(|flow| flow.shared.tenants.as_ref());
+        let table = self.flow.shared.tenants.as_ref();
         let both = self.tenants.as_ref().zip(table);
         both.is_some_and(|(queues, table)| {
             queues.has_unchecked() || table.has_notices(self.settings.index)

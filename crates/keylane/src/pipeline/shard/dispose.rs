@@ -83,12 +83,6 @@ impl Shard {
             Verdict::Held(scope, delay) => self.postpone(held, Some(scope), delay, now, out),
             Verdict::Refused(refusal) => self.refuse(held, refusal, now, out),
             Verdict::Malformed(reason) => self.judge_malformed(held, reason, now, out),
-            // This is reached only without flow control, so there is no dead-letter budget to
-            // check. With flow control, `review` has already checked the budget and replaced this
-            // verdict.
-            Verdict::Rejected(reason) => {
-                self.dead_letter(held, DeadLetterReason::Listener(reason), now, out)
-            }
             Verdict::DeadLetter(reason) => self.dead_letter(held, reason, now, out),
             Verdict::Stop(reason) => self.dispose(held, Fate::Stop(reason), now, out),
             other => unreachable!("only a message in a call can have {other:?}"),
@@ -111,19 +105,16 @@ impl Shard {
         held.tag.apply(Input::Postponed { is_throttled, now });
         let (queue, offset, key) = self.name(&held);
         out.events.push(Event::Postponed { queue, offset, key, delay });
-        let mut own_delay = delay;
-        if let Some(flow) = self.flow.as_ref().map(|flow| &flow.shared) {
-            let tenant = flow.tenants.as_ref().zip(held.tag.tenant());
-            match (scope, tenant) {
-                (None, None) | (Some(Scope::Unknown), _) => {}
-                (None, Some((table, tenant))) => table.postpone(tenant, delay, now),
-                (Some(Scope::Tenant), Some((table, tenant))) => table.hold(tenant, delay, now),
-                (Some(_), _) => flow.hold_all(delay, now),
-            }
-            if matches!(scope, Some(Scope::Tenant | Scope::All)) {
-                own_delay = POSTPONE_MIN; // The hold delays it, and can be released early.
-            }
+        let flow = &self.flow.shared;
+        match (scope, flow.tenants.as_ref().zip(held.tag.tenant())) {
+            (None, None) | (Some(Scope::Unknown), _) => {}
+            (None, Some((table, tenant))) => table.postpone(tenant, delay, now),
+            (Some(Scope::Tenant), Some((table, tenant))) => table.hold(tenant, delay, now),
+            (Some(_), _) => flow.hold_all(delay, now),
         }
+        // A hold delays the message too, and can be released early.
+        let is_held = matches!(scope, Some(Scope::Tenant | Scope::All));
+        let own_delay = if is_held { POSTPONE_MIN } else { delay };
         self.retry(held, Some(Reason::Postponed.until(now + own_delay)), now, out);
     }
 
@@ -142,7 +133,7 @@ impl Shard {
     }
 
     pub(super) fn limits(&mut self, now: Instant) -> Limits<'_> {
-        let outage_time = self.outage_time(now);
+        let outage_time = self.flow.shared.outage_time(now);
         Limits { policy: &self.settings.failure, random: &mut self.random, outage_time, now }
     }
 

@@ -383,11 +383,7 @@ impl Shard {
     }
 
     fn fail_uncalled(&mut self, mut held: Held, fill: &mut Fill<'_>) {
-        history::restore(
-            (&held.message, &mut held.tag, &held.epoch),
-            self.flow.as_deref(),
-            fill.now,
-        );
+        history::restore((&held.message, &mut held.tag, &held.epoch), &self.flow, fill.now);
         let error = |otherwise: &str| held.tag.last_error().cloned().unwrap_or(otherwise.into());
         if held.epoch.turnstile.take_blame(held.message.offset()) {
             self.fail_blamed(held, fill);

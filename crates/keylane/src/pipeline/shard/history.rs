@@ -2,7 +2,7 @@
 //! [history](crate::pipeline::shared::history). The next epoch restores that time, so that
 //! `give_up_after` does not restart.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use keylane_source::Message;
 
@@ -29,8 +29,8 @@ impl Shard {
         if self.settings.failure.give_up_after.is_none() {
             return;
         }
-        let outage_time = self.outage_time(now);
-        let openings = self.flow.as_ref().map_or(0, |flow| flow.view.openings);
+        let outage_time = self.flow.shared.outage_time(now);
+        let openings = self.flow.view.openings;
         let waiting =
             self.lanes.iter().filter_map(|lane| lane.first()).chain(self.intake.returned());
         let waiting = waiting.map(|held| (&held.message, &held.tag, &*held.epoch));
@@ -40,8 +40,8 @@ impl Shard {
             let Some(age) = age.filter(|_| of.number == epoch.number) else { continue };
             let is_suspect = tag.failure().suspicion().is_suspect;
             // The wait of a malformed message does not count if it later fails for another reason.
-            let is_refund_due = tag.failure().malformed_since().is_some()
-                || self.flow.as_ref().is_some_and(|flow| flow.shared.is_refund_due(tag));
+            let is_refund_due =
+                tag.failure().malformed_since().is_some() || self.flow.shared.is_refund_due(tag);
             if is_suspect || !is_refund_due {
                 history.save(message, PastFailure { age, ended_at: now, openings, is_suspect });
             }
@@ -54,7 +54,7 @@ impl Shard {
         let messages = call.messages.iter().zip(&mut call.tags).zip(epochs);
         for (((message, tag), epoch), verdict) in messages.zip(&verdicts.all) {
             if is_failure(verdict) {
-                restore((message, tag, epoch), self.flow.as_deref(), now);
+                restore((message, tag, epoch), &self.flow, now);
             }
         }
     }
@@ -70,7 +70,7 @@ pub(super) fn is_failure(verdict: &Verdict) -> bool {
 /// restored time.
 pub(super) fn restore(
     (message, tag, epoch): (&Message, &mut Tag, &Epoch),
-    flow: Option<&ShardFlow>,
+    flow: &ShardFlow,
     now: Instant,
 ) {
     if !epoch.is_open() {
@@ -82,11 +82,11 @@ pub(super) fn restore(
     if fetched_at.is_none() && past.is_none() {
         return;
     }
-    let has_opened = flow.zip(past).is_some_and(|(flow, past)| {
+    let has_opened = past.is_some_and(|past| {
         let tenant = flow.shared.tenants.as_ref().zip(tag.tenant());
         flow.shared.view().openings != past.openings
             || tenant.is_some_and(|(table, tenant)| table.has_opened_since(tenant, past.ended_at))
     });
-    let outage_time = flow.map_or(Duration::ZERO, |flow| flow.shared.outage_time(now));
+    let outage_time = flow.shared.outage_time(now);
     tag.apply(Input::Restored(Restored { fetched_at, past, has_opened, outage_time, now }));
 }

@@ -162,16 +162,14 @@ impl Shard {
         scan.total_time += of_shard;
         scan.running += self.in_flight.calls().len();
         scan.has_hooks |= self.settings.has_hooks;
-        if let Some(flow) = &self.flow {
-            scan.permits = flow.shared.permits.limit();
-        }
+        scan.permits = self.flow.shared.permits.limit();
     }
 
     /// Adds to the scan this shard's messages in flight, and the messages that cannot finish.
     pub(crate) fn scan(&self, epoch: &Epoch, scan: &mut LevelScan) {
         let (now, is_pinned) = (scan.now, self.is_pinned());
         if self.no_listener.is_some()
-            || self.flow.as_ref().is_some_and(|flow| flow.shared.is_suspended(now))
+            || self.flow.shared.is_suspended(now)
             || (is_pinned && self.has_stalled_call(scan.stalled_after, now))
         {
             // The shard cannot run, so assume that nothing can finish: its unfinished messages may

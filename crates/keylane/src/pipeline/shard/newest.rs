@@ -38,9 +38,7 @@ impl Shard {
                 }
             }
         }
-        if let Some(flow) = &mut self.flow {
-            flow.has_arrivals |= self.lanes.ready_lanes() > ready;
-        }
+        self.flow.has_arrivals |= self.lanes.ready_lanes() > ready;
         true
     }
 }

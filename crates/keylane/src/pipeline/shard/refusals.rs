@@ -74,10 +74,8 @@ impl Shard {
         out: &mut Effects,
     ) {
         if self.admit_malformed(&held, now) {
-            if let Some(flow) = &self.flow {
-                let key = flow.key(&held.message, &held.tag, &held.epoch);
-                flow.shared.keys.record_dead_letter(key);
-            }
+            let key = self.flow.key(&held.message, &held.tag, &held.epoch);
+            self.flow.shared.keys.record_dead_letter(key);
             return self.dead_letter(held, DeadLetterReason::Listener(reason), now, out);
         }
         let (queue, offset, key) = self.name(&held);
@@ -94,9 +92,9 @@ impl Shard {
     fn admit_malformed(&self, held: &Held, now: Instant) -> bool {
         // Without a sink, the message is not dead-lettered but counts as a failed attempt, which
         // needs no budget.
-        let Some(flow) = self.flow.as_ref().filter(|_| self.settings.has_sink) else { return true };
         let waits_since = held.tag.failure().malformed_since();
-        flow.shared.admit_malformed(&held.message, &held.epoch, waits_since, now)
+        !self.settings.has_sink
+            || self.flow.shared.admit_malformed(&held.message, &held.epoch, waits_since, now)
     }
 
     /// Returns whether a message that was first found malformed at `since`, and last at `failed_at`,
@@ -110,7 +108,7 @@ impl Shard {
         failed_at: Instant,
         now: Instant,
     ) -> bool {
-        let Some(flow) = &self.flow else { return true };
+        let flow = &self.flow;
         let waits_since = held.tag.failure().malformed_since();
         if flow.shared.has_room_for_malformed(&held.message, &held.epoch, waits_since) {
             return true;
@@ -154,7 +152,7 @@ impl Shard {
     }
 
     fn has_worked_since_failure(&self, held: &Held) -> bool {
-        let both = self.flow.as_ref().zip(held.tag.failure().suspicion().last_failure);
-        both.is_some_and(|(flow, failure)| flow.shared.has_worked_since(failure))
+        let failure = held.tag.failure().suspicion().last_failure;
+        failure.is_some_and(|failure| self.flow.shared.has_worked_since(failure))
     }
 }

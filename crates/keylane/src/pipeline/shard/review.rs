@@ -51,7 +51,7 @@ impl Shard {
         // opened, the attempts of all lanes are reset. A later reset would miss these messages,
         // because they are not in a lane yet.
         self.sync_flow(now);
-        let Some(flow) = &mut self.flow else { return };
+        let flow = &mut self.flow;
         for (index, verdict) in verdicts.all.iter_mut().enumerate() {
             if matches!(verdict, Verdict::Rejected(_)) {
                 let place = (&call.messages[index], &*call.run(index).epoch);
@@ -62,35 +62,14 @@ impl Shard {
         if flow.shared.judges_malformed {
             record_readable(call, verdicts, flow.shared.stamp(started));
         }
-        let other = verdicts.all.iter().position(|verdict| !verdict.is_success());
-        let (per_message, all) = (self.settings.per_message, 0..call.len());
-        let Some(other) = other.filter(|_| per_message) else {
-            let calls = if per_message { call.len() } else { 1 };
-            return flow.report(call, verdicts, (all, calls), started..now);
-        };
-        // A per-message call ends with the first message that does not succeed.
-        if other > 0 {
-            flow.report(call, verdicts, (0..other, other), started..now);
+        let is_idle = flow.shared.is_idle();
+        if is_idle && verdicts.all.iter().all(Verdict::is_routine) {
+            return;
         }
-        let is_returned = |it: &Verdict| matches!(it, Verdict::Returned);
-        // Detect a call that was cut before its current message was delivered, so that the message
-        // is returned. In an open epoch, a call of a single message is returned for no other
-        // reason.
-        let is_unstarted =
-            call.cut_from.is_some() && is_returned(&verdicts.all[0]) && call.run(0).epoch.is_open();
-        match verdicts.all[other] {
-            Verdict::Deferred(ticket) => {
-                flow.tickets.insert(ticket, started);
-                if !std::mem::replace(&mut flow.has_tickets, true) {
-                    flow.shared.allow_tickets(now);
-                }
-            }
-            Verdict::Continues | Verdict::Returned if call.len() > 1 => {}
-            _ => flow.report(call, verdicts, (other..other + 1, 1), started..now),
-        }
-        let refunded = all.skip(usize::from(!is_unstarted)).filter(|_| flow.view.limits_keys);
-        for index in refunded.filter(|&it| is_returned(&verdicts.all[it])) {
-            flow.shared.keys.return_token(flow.key_at(call, index));
+        if self.settings.per_message {
+            flow.report_each(call, verdicts, is_idle, started..now);
+        } else {
+            flow.report(call, verdicts, (0..call.len(), 1), started..now);
         }
     }
 
@@ -102,7 +81,7 @@ impl Shard {
         now: Instant,
     ) {
         self.sync_flow(now);
-        let Some(flow) = &mut self.flow else { return };
+        let flow = &mut self.flow;
         flow.judge_rejection(verdict, (&held.message, &held.epoch), self.settings.has_sink, now);
         let started = flow.tickets.remove(&ticket).unwrap_or(now);
         if verdict.is_success() {
@@ -112,6 +91,9 @@ impl Shard {
         let is_late = flow.shared.call_timeout.is_some_and(|timeout| now >= started + timeout);
         let took = now.saturating_duration_since(started);
         flow.shared.keys.count_successes(flow.shard, usize::from(verdict.is_success()));
+        if verdict.is_routine() && flow.shared.is_idle() {
+            return;
+        }
         if verdict.is_success() && !is_late && !flow.shared.wants_successes() {
             flow.latency.add(took);
             flow.record_tenants_success(std::slice::from_ref(&held.tag), started..now);
@@ -133,8 +115,10 @@ impl Shard {
         error: &Arc<str>,
         now: Instant,
     ) -> Exhaustion {
-        let flow = self.flow.as_ref().filter(|_| held.tag.route() != Route::Unroutable);
-        let Some(flow) = flow else { return Exhaustion::Confirmed };
+        if held.tag.route() == Route::Unroutable {
+            return Exhaustion::Confirmed;
+        }
+        let flow = &self.flow;
         let key = flow.key(&held.message, &held.tag, &held.epoch);
         let is_lifted = held.epoch.is_budget_lifted(held.message.offset());
         let exhaustion = flow.shared.judge(key, &held.tag, &flow.view, is_lifted, now);
@@ -175,6 +159,53 @@ impl ShardFlow {
         let is_retry = tags.iter().any(|tag| tag.last_error().is_some());
         if let Some(tenant) = tags.first().and_then(Tag::tenant) {
             table.record_success(tenant, is_retry, start, now);
+        }
+    }
+
+    /// Reports a call of a single-message listener: consecutive successes together, and each other
+    /// result alone. Unless flow control was idle, the call has ended with the first such result.
+    fn report_each(
+        &mut self,
+        call: &mut Call,
+        verdicts: &mut Verdicts,
+        is_idle: bool,
+        time: Range<Instant>,
+    ) {
+        let is_returned = |verdict: &Verdict| matches!(verdict, Verdict::Returned);
+        let mut from = 0;
+        for index in 0..verdicts.all.len() {
+            if verdicts.all[index].is_success() {
+                continue;
+            }
+            if from < index {
+                self.report(call, verdicts, (from..index, index - from), time.clone());
+            }
+            from = index + 1;
+            match &verdicts.all[index] {
+                verdict if is_idle && verdict.is_routine() => {}
+                &Verdict::Deferred(ticket) => {
+                    self.tickets.insert(ticket, time.start);
+                    if !std::mem::replace(&mut self.has_tickets, true) {
+                        self.shared.allow_tickets(time.end);
+                    }
+                }
+                Verdict::Continues | Verdict::Returned if call.len() > 1 => {}
+                _ => self.report(call, verdicts, (index..from, 1), time.clone()),
+            }
+        }
+        if from < call.len() {
+            self.report(call, verdicts, (from..call.len(), call.len() - from), time);
+        }
+        if self.view.limits_keys && !verdicts.all_done() {
+            // Detect a call that was cut before its current message was delivered, so that the
+            // message is returned. In an open epoch, a call of a single message is returned for no
+            // other reason.
+            let is_unstarted = call.cut_from.is_some() && call.run(0).epoch.is_open();
+            for index in usize::from(!is_unstarted)..call.len() {
+                if is_returned(&verdicts.all[index]) {
+                    self.shared.keys.return_token(self.key_at(call, index));
+                }
+            }
         }
     }
 

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 
 use keylane_source::QueueId;
 
-use super::admit::ShardFlow;
 use super::clearance::is_fresh;
 use super::fill::Fill;
 use super::held::Held;
@@ -76,13 +75,13 @@ impl Shard {
         }
         let tenants = self.tenants.as_ref().map_or(0, |it| it.callable_messages(DEMAND_MAX));
         let demand = returned + self.lanes.ready_lanes() + self.intake.pending_messages() + tenants;
-        let is_over = |flow: &ShardFlow| {
-            (demand == 0 && self.lanes.iter().next().is_none()) || !flow.shared.is_limited()
-        };
-        if self.flow.as_deref().is_some_and(is_over) {
+        if self.scheduler.rotates_keys()
+            && ((demand == 0 && self.lanes.iter().next().is_none())
+                || !self.flow.shared.is_limited())
+        {
             self.scheduler.set_rotates_keys(false);
         }
-        if demand > 0 && self.flow.is_some() {
+        if demand > 0 && !self.is_flow_idle() {
             return self.start_admitted(now, call, out, |size| admit(demand.div_ceil(size)));
         }
         if self.tenants.is_some() {
@@ -90,6 +89,7 @@ impl Shard {
             return Next::Wait(self.lanes.next_due());
         }
         if demand > 0 && !admit(demand.div_ceil(self.scheduler.pace().messages())) {
+            self.flow.shared.record_denial(now); // A limit may have been set just now.
             return Next::Wait(self.lanes.next_due());
         }
         self.start_call(now, call, out)
@@ -106,7 +106,7 @@ impl Shard {
         out: &mut Effects,
     ) -> bool {
         let is_usual = self.settings.per_message && verdicts.has_waited && verdicts.all_done();
-        if !is_usual || self.driver.needs_permit || self.flow.is_some() {
+        if !is_usual || self.driver.needs_permit || !self.is_flow_idle() {
             return false;
         }
         let [lane] = call.lanes[..] else { return false };
@@ -396,7 +396,7 @@ impl Shard {
         {
             return true;
         }
-        if self.flow.as_ref().is_some_and(|flow| flow.is_stale()) {
+        if self.flow.is_stale() {
             return true;
         }
         if self.exclusive_call().is_none() && self.has_tenant_updates() {

@@ -160,7 +160,7 @@ impl Scheduler {
         if !(is_interrupted && has_futures) {
             self.pace.note(call.len(), took);
         }
-        if is_interrupted && (has_futures || settings.flow.is_some()) {
+        if is_interrupted && (has_futures || !settings.flow.is_idle()) {
             self.pace.note_interruption();
         }
         debug_assert!((1..=settings.batch_max).contains(&self.pace.messages()), "{self:?}");

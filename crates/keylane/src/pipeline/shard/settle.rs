@@ -78,7 +78,7 @@ impl Shard {
         if !verdicts.all_done() {
             self.restore_failures(call, verdicts, now);
         }
-        if self.flow.is_some() {
+        if !verdicts.all_done() || !self.flow.shared.is_idle() {
             self.review_call(call, verdicts, since, now);
         }
         if let Some((error, panicked)) = verdicts.whole.take() {
@@ -335,11 +335,7 @@ impl Shard {
     ) {
         let mut verdict = verdict.keep_outputs(&held.message, &held.tag, &held.epoch);
         if history::is_failure(&verdict) {
-            history::restore(
-                (&held.message, &mut held.tag, &held.epoch),
-                self.flow.as_deref(),
-                now,
-            );
+            history::restore((&held.message, &mut held.tag, &held.epoch), &self.flow, now);
         }
         self.review_ticket(ticket, &mut held, &mut verdict, now);
         self.resolve(held, verdict, now, out);

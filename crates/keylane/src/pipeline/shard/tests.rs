@@ -47,10 +47,15 @@ impl Rig {
     fn with(batch_max: usize, failure: FailurePolicy) -> Self {
         let (index, seed, linger) = (0, 1, Duration::ZERO);
         let (has_sink, hide_keys, one_lane) = (true, false, false);
+        let config = crate::config::Config { shards: 1, failure, ..Default::default() };
+        let ceiling = crate::config::Ceiling { option: "shards", calls: 1 };
+        let time = (crate::time::Clock.now(), Duration::ZERO);
+        let flow =
+            Flow::new(&config, ceiling, batch_max, keylane_source::SourceWaker::noop(), time);
         Self {
             shard: Shard::new(ShardSettings {
                 newest_per_key: false,
-                flow: None,
+                flow: Arc::new(flow),
                 index,
                 batch_max,
                 per_message: false,

@@ -68,7 +68,7 @@ impl Shard {
         now: Instant,
         out: &mut Effects,
     ) -> Option<Instant> {
-        let tickets = self.flow.as_ref()?.tickets.iter();
+        let tickets = self.flow.tickets.iter();
         let mut deadlines: Vec<_> = tickets.map(|(id, start)| (*start + timeout, *id)).collect();
         deadlines.sort_unstable();
         let (expired, open) = deadlines.split_at(deadlines.partition_point(|it| it.0 <= now));

@@ -221,6 +221,12 @@ impl Verdict {
         matches!(self, Self::Done | Self::Keep | Self::Commit)
     }
 
+    /// Returns whether idle flow control can ignore this result.
+    pub(super) fn is_routine(&self) -> bool {
+        self.is_success()
+            || matches!(self, Self::Skip(_) | Self::Deferred(_) | Self::Continues | Self::Returned)
+    }
+
     /// Returns whether the message itself may have caused this failure. If so, the next batch that
     /// contains the message would fail too.
     pub(super) fn may_be_own_fault(&self) -> bool {

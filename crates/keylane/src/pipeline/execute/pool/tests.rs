@@ -31,7 +31,8 @@ impl Rig {
         let shared = Arc::new(Shared::new(Clock, waker, None, None, timeout));
         let factory = listener.into_factory().expect("no executor is needed");
         let tasks = submit_to(&pool);
-        let order = Order::new(&Arc::new(config), Some(tasks), false, &factory);
+        let flow = factory.flow_control(&config, &SourceWaker::noop());
+        let order = Order::new(&Arc::new(config), Some(tasks), false, &factory, &flow);
         let cells = (0..queues).map(|slot| order.make_shard(slot, &shared).unwrap()).collect();
         Self { pool, shared, cells }
     }

@@ -24,7 +24,8 @@ fn worker(messages: u64, listener: impl IntoListener) -> (Arc<ShardCell>, Worker
     let shared = Shared::new(Clock, SourceWaker::noop(), None, None, Duration::ZERO);
     let config = Config { mode: Mode::KeySharded, shards: 1, ..Config::default() };
     let factory = listener.into_factory().expect("no executor is needed");
-    let cell = lay_out(&config, false, &factory).cells.swap_remove(0);
+    let flow = factory.flow_control(&config, &SourceWaker::noop());
+    let cell = lay_out(&config, false, &factory, &flow).cells.swap_remove(0);
     let queue = QueueId::new("runner", 0);
     let epoch = Arc::new(Epoch::new(queue, 1, 0, None));
     let (mut tracker, mut chunk) = (Tracker::new(Position::ZERO), ChunkBuilder::default());
@@ -34,7 +35,7 @@ fn worker(messages: u64, listener: impl IntoListener) -> (Arc<ShardCell>, Worker
         chunk.push(Message::new(queue, offset), tag, &epoch, tracker.page());
     }
     cell.shard.lock().offer(chunk.take(Clock.now()).unwrap());
-    (cell, Worker::new(Arc::new(shared), factory))
+    (cell, Worker::new(Arc::new(shared), factory, flow))
 }
 
 #[test]

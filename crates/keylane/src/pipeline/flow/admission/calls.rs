@@ -66,10 +66,16 @@ impl Flow {
             return Some(admission);
         }
         self.refund(admission, 0, now);
-        if self.is_metered() {
-            self.update(now, |_| ()); // The shard may be waiting for a token or a probe.
-        }
+        self.record_denial(now);
         None
+    }
+
+    /// Plans the wake-up of a shard that was denied a permit, and may be waiting for a token or a
+    /// probe.
+    pub(crate) fn record_denial(&self, now: Instant) {
+        if self.is_metered() {
+            self.update(now, |_| ());
+        }
     }
 
     /// Refunds the unused part of an admission. `used` is the number of messages that the call

@@ -36,7 +36,8 @@ impl Flow {
     /// That message is a [canary](crate::pipeline::flow::canary), which tests whether the service
     /// works.
     pub(crate) fn take_canary(&self, now: Instant) -> bool {
-        self.state.lock().canaries.as_mut().is_some_and(|canaries| canaries.take(now))
+        !self.is_idle()
+            && self.state.lock().canaries.as_mut().is_some_and(|canaries| canaries.take(now))
     }
 
     /// Decides what happens to a message that has exhausted its retries. `seen` is the last

@@ -20,7 +20,7 @@ impl Flow {
 
     /// Returns whether the open breaker or a hold prevents calls from starting.
     pub(crate) fn is_suspended(&self, now: Instant) -> bool {
-        self.view().is_open || self.state.lock().limiter.held_for(now).is_some()
+        self.is_breaker_open() || self.state.lock().limiter.held_for(now).is_some()
     }
 
     /// Starts a hold (a pause of all calls) for the call's tenant or for the consumer, once enough

@@ -16,7 +16,6 @@ use std::time::{Duration, Instant};
 use crate::config::Config;
 use crate::listener::Factory;
 use crate::pipeline::flow::admission::Flow;
-use crate::pipeline::flow::permits::Permits;
 
 /// The window holds this much time's worth of work. Throughput is measured over the same period.
 const PERIOD: Duration = Duration::from_secs(2);
@@ -33,40 +32,40 @@ const MIN: usize = 32;
 pub(super) struct Workers {
     /// The number of worker threads. `None` with an async listener.
     threads: Option<usize>,
-    permits: Option<Arc<Permits>>,
-    flow: Option<Arc<Flow>>,
+    flow: Arc<Flow>,
     messages_per_call: usize,
 }
 
 impl Workers {
-    pub(super) fn new(config: &Config, factory: &Factory) -> Self {
+    pub(super) fn new(config: &Config, factory: &Factory, flow: &Arc<Flow>) -> Self {
         // An orderly listener's batch has a single key, and is filled from messages that are parked
         // behind that key. Parked messages do not count against the window, so the window needs no
         // room for full batches.
         let fills_batches = !factory.per_message && !factory.one_lane;
         Self {
             threads: factory.futures.is_none().then_some(config.shards),
-            permits: factory.permits.clone(),
-            flow: factory.flow.clone(),
+            flow: Arc::clone(flow),
             messages_per_call: if fills_batches { config.batch_max } else { 1 },
         }
     }
 
     /// Returns the smallest window that keeps all workers busy.
     pub(super) fn window_min(&self) -> usize {
-        let permits = self.permits.as_ref().map(|permits| permits.limit());
-        let calls = self.threads.into_iter().chain(permits).min().unwrap_or(usize::MAX);
+        let calls = match self.flow.is_idle() {
+            true => self.flow.ceiling.calls,
+            false => self.flow.permits.limit().min(self.threads.unwrap_or(usize::MAX)),
+        };
         let per_worker = CALLS_PER_WORKER * self.messages_per_call;
         calls.saturating_mul(per_worker).max(MIN).min(self.rate_per_period())
     }
 
     /// Returns how many messages the rate limit allows to start in one period.
     pub(super) fn rate_per_period(&self) -> usize {
-        self.flow.as_ref().and_then(|flow| flow.messages_in(PERIOD)).unwrap_or(usize::MAX)
+        self.flow.messages_in(PERIOD).unwrap_or(usize::MAX)
     }
 
     pub(super) fn has_spare_permit(&self) -> bool {
-        self.permits.as_ref().is_none_or(|permits| permits.has_spare())
+        (self.threads.is_some() && self.flow.is_idle()) || self.flow.permits.has_spare()
     }
 }
 

@@ -149,13 +149,14 @@ impl Rig {
             Config { shards: 1, in_flight_max: 100, in_flight_bytes_max: 1 << 20, ..config };
         let listener = listen::each(|_: &Message, _| Ok(Outcome::Done));
         let factory = listener.into_factory().expect("no executor is needed");
-        let backpressure = Backpressure::new(&config, &factory, Clock.now());
+        let flow = factory.flow_control(&config, &SourceWaker::noop());
+        let backpressure = Backpressure::new(&config, &factory, &flow, Clock.now());
         Self {
             queue: Queue::new(QueueId::new("queue", 0), 0),
             source: Asked { has_locks, ..Asked::default() },
             shared: Arc::new(Shared::new(Clock, SourceWaker::noop(), None, None, SECOND)),
             backpressure,
-            order: Order::new(&Arc::new(config.clone()), None, false, &factory),
+            order: Order::new(&Arc::new(config.clone()), None, false, &factory, &flow),
             router: Router::new([], 1),
             shards: Shards::new(std::iter::empty()),
             numbers: Numbers::new(1),

@@ -98,7 +98,7 @@ impl SourceLoop {
     /// failure policy does not apply while the breaker is open, and no further message is left to
     /// show whether the keys or the downstream service are at fault.
     fn blocked_by_breaker(&self, now: Instant) -> Option<String> {
-        let (config, flow) = (&self.config, self.flow()?);
+        let (config, flow) = (&self.config, self.flow());
         let gives_up = config.failure.limit().is_some() || config.failure.give_up_after.is_some();
         let expires = config.flow.breaker()?.open_time_max.is_some();
         if !gives_up || expires || self.shared.gate.state() != GateState::Open {

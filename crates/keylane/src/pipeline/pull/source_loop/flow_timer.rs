@@ -36,22 +36,28 @@ pub(crate) struct FlowTimer {
 }
 
 impl FlowTimer {
-    pub(crate) fn new(factory: &Factory) -> Option<Self> {
-        let flow = factory.flow.clone()?;
-        let (has_futures, view) = (factory.futures.is_some(), flow.view());
-        let (scan_at, call_scan_at) = (None, None);
-        Some(Self {
-            flow,
-            has_futures,
-            view,
+    pub(crate) fn new(factory: &Factory, flow: &Arc<Flow>) -> Self {
+        Self {
+            flow: Arc::clone(flow),
+            has_futures: factory.futures.is_some(),
+            view: flow.view(),
             ended_epochs: 0,
-            scan_at,
-            call_scan_at,
+            scan_at: None,
+            call_scan_at: None,
             next_shard: 0,
-        })
+        }
     }
 
+    #[inline]
+    pub(super) fn needs_tick(&self) -> bool {
+        self.flow.needs_ticks() || self.call_scan_at.is_some()
+    }
+
+    #[inline]
     pub(super) fn next_due(&self) -> Option<Instant> {
+        if !self.needs_tick() {
+            return None;
+        }
         self.flow.next_due().into_iter().chain(self.scan_at).chain(self.call_scan_at).min()
     }
 

@@ -98,7 +98,7 @@ impl SourceLoop {
                 postponed: all.postponed,
                 key_throttled: all.throttled,
                 tenants_failing: tenants.values().filter(|it| is_failing(&it.1)).count() as u64,
-                ..self.flow().map(|flow| flow.metrics(now)).unwrap_or_default()
+                ..self.flow().metrics(now)
             },
             paused: self.shared.gate.state() == GateState::Paused,
             crashes: self.crash_metrics(),
@@ -202,7 +202,7 @@ impl SourceLoop {
             _ if self.queues.iter().all(|queue| queue.is_gone()) => SourceState::Idle,
             _ => SourceState::Working,
         };
-        problems.extend(self.flow().into_iter().flat_map(|flow| flow.problems(now)));
+        problems.extend(self.flow().problems(now));
         problems.extend(self.keys.problems());
         problems.extend(self.tenant_problems(now));
         problems.extend(self.holds.problems(now));

@@ -48,7 +48,7 @@ impl SourceLoop {
     ) {
         // Keep reading ahead while the breaker is open, because it needs messages of other keys to
         // use as probes. Other flow control limits do not cause reading ahead.
-        let is_probing = self.flow().is_some_and(|flow| flow.view().is_open);
+        let is_probing = self.flow().is_breaker_open();
         let keeps_newest = self.config.newest_per_key.is_some();
         let may_grow = seen.is_window_full && self.shared.gate.admits();
         seen.sweep.has_idle_worker = seen.has_idle_worker;

@@ -26,7 +26,7 @@ impl SourceLoop {
 
     pub(super) fn tenant_loads(&self, now: Instant) -> TenantLoads {
         let mut loads = TenantLoads::new();
-        if let Some(table) = self.flow().and_then(|flow| flow.tenants.as_ref()) {
+        if let Some(table) = &self.flow().tenants {
             self.shards.iter().for_each(|cell| cell.shard.lock().add_tenants(&mut loads, now));
             loads.values_mut().for_each(|(tenant, status)| table.describe(tenant, status, now));
         }

@@ -11,7 +11,7 @@ impl SourceLoop {
         if metrics.paused
             || metrics.flow.held_for.is_some()
             || metrics.flow.breaker != BreakerState::Closed
-            || self.flow().is_some_and(|flow| flow.is_throttled())
+            || self.flow().is_throttled()
         {
             return 0;
         }
