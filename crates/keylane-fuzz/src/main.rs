@@ -28,8 +28,7 @@ mod pipeline;
 #[path = "../../keylane-service/src/schema"]
 mod schema {
     pub(crate) mod codec;
-    pub(crate) mod declared;
-    pub(crate) mod frame;
+    pub(crate) use keylane_identity::{declared, frame};
 }
 mod schema_data;
 mod targets;

@@ -15,10 +15,11 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use keylane_identity::ByIdentity;
 use keylane_source::advice::Symptom;
 use keylane_source::{
-    Commit, FetchLimits, Message, Output, OutputCheck, Position, QueueId, SeekTo, Source,
-    SourceError, SourceEvent, SourceStatus, SourceWaker, Traffic, Transactions,
+    Commit, DefaultOrder, FetchLimits, Message, Output, OutputCheck, Position, QueueId, SeekTo,
+    Source, SourceError, SourceEvent, SourceStatus, SourceWaker, Traffic, Transactions,
 };
 use rdkafka::ClientConfig;
 
@@ -204,6 +205,10 @@ impl Source for KafkaSource {
 
     fn default_start(&self) -> SeekTo {
         self.options.default_start
+    }
+
+    fn default_order(&self) -> Option<Arc<dyn DefaultOrder>> {
+        Some(Arc::new(ByIdentity))
     }
 
     fn confirm_end(&mut self) -> Result<bool, SourceError> {

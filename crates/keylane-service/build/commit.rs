@@ -9,8 +9,9 @@ const VCS_INFO: &str = ".cargo_vcs_info.json";
 const LANDMARK: &str = "xtask/engine/Cargo.toml";
 /// The library crates. Watching them costs nothing, because a change in any of them recompiles the
 /// service anyway.
-const LIBRARIES: [&str; 6] = [
+const LIBRARIES: [&str; 7] = [
     "keylane",
+    "keylane-identity",
     "keylane-kafka",
     "keylane-log",
     "keylane-rocketmq",

@@ -3,23 +3,19 @@
 use std::borrow::Cow;
 
 use keylane::Message;
+use keylane_identity::SEPARATOR;
 
 use crate::schema::{self, SchemaRegistry};
 use crate::{Error, Settings};
-pub(crate) use identity::IdentityVersion;
+pub(crate) use keylane_identity::{IdentityVersion, Record};
 pub(crate) use labels::{key_of, tenant_of};
 pub(crate) use payload::Payload;
-pub(crate) use record::Record;
 pub(crate) use scanner::{Found, NotJson};
 
 mod identity;
 mod labels;
 mod payload;
-mod record;
 mod scanner;
-
-/// Separates the parts of a composite key.
-const SEPARATOR: u8 = b':';
 
 /// The segments of a JSON pointer.
 type Path = Vec<String>;

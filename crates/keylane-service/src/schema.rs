@@ -6,6 +6,7 @@
 //! error.
 
 use keylane::Message;
+use keylane_identity::{declared, frame};
 
 pub(crate) use declared::Declared;
 pub(crate) use frame::{Frame, Part, SchemaId};
@@ -17,9 +18,6 @@ pub(crate) use setup::Schemas;
 
 #[cfg(feature = "schemas")]
 mod codec;
-pub(crate) mod declared;
-#[cfg_attr(not(feature = "schemas"), allow(dead_code, reason = "only the id is read"))]
-mod frame;
 #[cfg(feature = "schemas")]
 mod gate;
 #[cfg(not(feature = "schemas"))]

@@ -103,7 +103,7 @@ impl Doubts {
             self.forms.len() - 1
         });
         for (field, leaf) in self.forms[index].iter_mut().zip(leaves) {
-            field.is_used = field.is_used || routing.significant(leaf).is_some();
+            field.is_used = field.is_used || routing.normalizer().significant(leaf).is_some();
         }
     }
 

@@ -39,8 +39,8 @@ impl SchemaRegistry {
         match *self {}
     }
 
-    pub(crate) fn as_string(&self, _: &[u8]) -> Option<Vec<u8>> {
-        match *self {}
+    pub(crate) fn as_string(_: &[u8]) -> Option<Vec<u8>> {
+        None
     }
 
     pub(crate) fn fetch(&self, _: &Message) -> Result<(), BoxError> {

@@ -180,7 +180,7 @@ impl SchemaRegistry {
 
     /// Decodes Base64 text if the result is UTF-8. This undoes a schema change from `string` to
     /// `bytes`.
-    pub(crate) fn as_string(&self, text: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn as_string(text: &[u8]) -> Option<Vec<u8>> {
         let is_digit = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/=".contains(byte);
         if text.is_empty() || !text.len().is_multiple_of(4) || !text.iter().all(is_digit) {
             return None;

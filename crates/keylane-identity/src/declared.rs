@@ -1,7 +1,5 @@
 //! Extracts the defaults and logical types of a key's fields from an Avro schema, a JSON Schema or
 //! Kafka Connect's envelope.
-//!
-//! The fuzzer compiles this file, so it must not import anything from this crate.
 
 use serde_json::Value;
 
@@ -12,12 +10,13 @@ const PATH_BYTES_MAX: usize = 512;
 
 /// A field's declaration, with the properties that affect how its value is compared.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Declared {
+pub struct Declared {
     /// The field's path from the root, with a slash before each name.
-    pub(crate) path: String,
-    pub(crate) default: Option<String>,
+    pub path: String,
+    /// The default value, unless it is zero, empty or null.
+    pub default: Option<String>,
     /// The field's logical type. If that changes, the same entity gets a different value.
-    pub(crate) encoding: String,
+    pub encoding: String,
 }
 
 /// Returns a string's content or another value's JSON, unless it is zero, empty or null.
@@ -34,7 +33,7 @@ pub(crate) fn text(value: Value) -> Option<String> {
 impl Declared {
     /// Lists the fields that have a default or an encoding. References to other types are not
     /// followed.
-    pub(crate) fn list(schema: &Value) -> Vec<Self> {
+    pub fn list(schema: &Value) -> Vec<Self> {
         let mut all = Vec::new();
         collect(schema, "", &Value::Null, &mut all);
         all

@@ -7,8 +7,8 @@ use serde::Deserialize;
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use super::IdentityVersion;
-use crate::schema::declared::{Declared, text};
+use crate::IdentityVersion;
+use crate::declared::{Declared, text};
 
 /// The maximum nesting depth. Each level is parsed again, so this bounds both work and recursion.
 const DEPTH_MAX: usize = 32;
@@ -22,13 +22,15 @@ type Members<'a> = BTreeMap<String, &'a RawValue>;
 /// The leaf fields of a key, sorted by name. A key that is a single value has one leaf with an
 /// empty path.
 #[derive(Debug, Default)]
-pub(crate) struct Record(Vec<Leaf>);
+pub struct Record(Vec<Leaf>);
 
+/// A field that has no fields of its own.
 #[derive(Debug)]
-pub(crate) struct Leaf {
-    pub(crate) field: Declared,
+pub struct Leaf {
+    /// The field's path, and what its schema says about it.
+    pub field: Declared,
     /// The field's value, or `None` if it is zero, empty or null.
-    pub(crate) value: Option<String>,
+    pub value: Option<String>,
 }
 
 /// The envelope that Kafka Connect's `JsonConverter` writes by default.
@@ -52,18 +54,14 @@ fn envelope(json: &[u8]) -> Option<Envelope<'_>> {
 }
 
 /// Returns the payload of a Kafka Connect envelope. Any other text is returned unchanged.
-pub(super) fn without_envelope(json: &[u8]) -> &[u8] {
+pub fn without_envelope(json: &[u8]) -> &[u8] {
     envelope(json).map_or(json, |it| it.payload.get().as_bytes())
 }
 
 impl Record {
     /// Parses a JSON key. `declared` gives its fields' defaults, unless the key carries its own
     /// schema.
-    pub(crate) fn parse(
-        json: &[u8],
-        declared: &[Declared],
-        version: IdentityVersion,
-    ) -> Option<Self> {
+    pub fn parse(json: &[u8], declared: &[Declared], version: IdentityVersion) -> Option<Self> {
         let Some(Envelope { schema, payload }) = envelope(json) else {
             return Self::flat(json, declared, version);
         };
@@ -124,7 +122,8 @@ impl Record {
         Some(())
     }
 
-    pub(crate) fn leaves(&self) -> &[Leaf] {
+    /// Returns the leaf fields, sorted by name.
+    pub fn leaves(&self) -> &[Leaf] {
         &self.0
     }
 }

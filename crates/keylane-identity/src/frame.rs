@@ -1,23 +1,22 @@
 //! Parses Confluent's wire format: the schema id of a key or payload, and the start of its data.
-//!
-//! The fuzzer compiles this file, so it must not import anything from this crate.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
 
-use keylane::Message;
+use keylane_source::Message;
 
 /// The identifier of a schema in a registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(crate) enum SchemaId {
+pub enum SchemaId {
     /// A numeric id. It is unique only within a registry context, which the subject selects.
     Number(u32, Subject),
+    /// An id that is unique in all contexts.
     Guid([u8; 16]),
 }
 
 /// The name under which Confluent's serializers register a schema by default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Subject {
+pub struct Subject {
     topic: &'static str,
     part: Part,
 }
@@ -35,32 +34,36 @@ impl fmt::Display for Subject {
 }
 
 impl Part {
-    pub(crate) const fn in_topic(self, topic: &'static str) -> Subject {
+    /// Returns the subject of this part of a topic's messages.
+    pub const fn in_topic(self, topic: &'static str) -> Subject {
         Subject { topic, part: self }
     }
 }
 
 /// The part of a message that has a schema.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Part {
+pub enum Part {
+    /// The message's key.
     Key,
+    /// The message's payload.
     Payload,
 }
 
 /// A key or a payload in the wire format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Frame<'a> {
-    pub(crate) id: SchemaId,
+pub struct Frame<'a> {
+    /// The schema of the data.
+    pub id: SchemaId,
     /// If the id is in a header, the header's remaining bytes. `None` if the id is a prefix of the
     /// data.
-    pub(crate) header_rest: Option<&'a [u8]>,
+    pub header_rest: Option<&'a [u8]>,
     /// The data. Protobuf's message indexes precede it, unless they are in the header.
-    pub(crate) rest: &'a [u8],
+    pub rest: &'a [u8],
 }
 
 impl<'a> Frame<'a> {
     /// Parses the message's key or payload. Returns `None` if it is absent or has no schema id.
-    pub(crate) fn of(message: &'a Message, part: Part) -> Option<Self> {
+    pub fn of(message: &'a Message, part: Part) -> Option<Self> {
         let (bytes, header) = match part {
             Part::Key => (message.key()?, "__key_schema_id"),
             Part::Payload => (message.payload()?, "__value_schema_id"),
@@ -72,8 +75,19 @@ impl<'a> Frame<'a> {
         }
     }
 
+    /// Parses the message's key, if it [plausibly](Self::is_plausible_key) has a schema id.
+    pub fn of_key(message: &'a Message) -> Option<Self> {
+        Self::of(message, Part::Key).filter(Self::is_plausible_key)
+    }
+
+    /// Returns whether a key plausibly starts with a schema id. The id 0 is rejected: no registry
+    /// assigns it, and every small big-endian integer would appear to have it.
+    pub fn is_plausible_key(&self) -> bool {
+        !matches!(self.id, SchemaId::Number(0, _)) && !self.rest.is_empty()
+    }
+
     /// Parses bytes that are prefixed with a schema id.
-    pub(crate) fn prefixed(bytes: &'a [u8], message: &Message, part: Part) -> Option<Self> {
+    pub fn prefixed(bytes: &'a [u8], message: &Message, part: Part) -> Option<Self> {
         // Accept only the magic byte 0. GUIDs (magic byte 1) occur only in headers, and binary data
         // often starts with a 1.
         let bytes = Some(bytes).filter(|it| it.first() == Some(&0))?;
