@@ -2,7 +2,7 @@
 //!
 //! Compression, encoding, delimiter and header row are detected. Errors name the file and the line.
 
-mod decode;
+pub mod decode;
 mod header;
 mod records;
 mod skipped;

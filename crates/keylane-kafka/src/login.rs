@@ -7,6 +7,8 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use keylane_source::text_file::{self, Kind};
+
 use crate::properties::Properties;
 use crate::token::Tokens;
 use crate::{Error, OauthToken, TokenResult};
@@ -85,8 +87,8 @@ fn iam(_: &Properties, _: &str) -> Result<Tokens, Error> {
 
 fn read_token(path: &Path) -> TokenResult {
     let failed = |why: &dyn std::fmt::Display| format!("{TOKEN_FILE} {}: {why}", path.display());
-    let text = std::fs::read_to_string(path).map_err(|error| failed(&error))?;
-    match text.trim_start_matches('\u{feff}').trim() {
+    let text = text_file::read(path, Kind::Secret).map_err(|error| failed(&error))?;
+    match text.trim() {
         "" => Err(failed(&"it is empty").into()),
         token if token.contains(char::is_whitespace) => {
             Err(failed(&"expected one token, without spaces or line breaks").into())

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use keylane_source::text_file::{self, Kind};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
@@ -117,8 +118,8 @@ impl Tls {
             None => builder.with_no_client_auth(),
             Some((certificates, key)) => {
                 let chain = read_certificates(certificates)?;
-                let key =
-                    PrivateKeyDer::from_pem_file(key).map_err(|error| unreadable(key, error))?;
+                let key = PrivateKeyDer::from_pem_slice(&read_pem(key)?)
+                    .map_err(|error| unreadable(key, error))?;
                 builder.with_client_auth_cert(chain, key).map_err(|error| {
                     Error::configuration(format!("tls: client_certificate: {error}"))
                 })?
@@ -158,13 +159,18 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
 }
 
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
-    let certificates = CertificateDer::pem_file_iter(path)
-        .and_then(Iterator::collect::<Result<Vec<_>, _>>)
+    let certificates = CertificateDer::pem_slice_iter(&read_pem(path)?)
+        .collect::<Result<Vec<_>, _>>()
         .map_err(|error| unreadable(path, error))?;
     if certificates.is_empty() {
         return Err(unreadable(path, "no certificate in it"));
     }
     Ok(certificates)
+}
+
+fn read_pem(path: &Path) -> Result<Vec<u8>, Error> {
+    let text = text_file::read(path, Kind::Pem);
+    text.map(String::into_bytes).map_err(|error| unreadable(path, error))
 }
 
 fn unreadable(path: &Path, error: impl std::fmt::Display) -> Error {

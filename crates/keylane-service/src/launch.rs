@@ -228,7 +228,8 @@ impl Launch {
 
 fn with_delay(source: Box<dyn Source>, delay: Option<Duration>) -> Box<dyn Source> {
     let Some(delay) = delay else { return source };
-    log::info!("delay: each message waits until it is {} old", humantime::format_duration(delay));
+    let age = jiff::SignedDuration::try_from(delay).unwrap_or(jiff::SignedDuration::MAX);
+    log::info!("delay: each message waits until it is {age:#} old");
     Box::new(Delayed::new(source, delay))
 }
 

@@ -4,6 +4,7 @@ use std::fmt;
 use std::path::Path;
 use std::time::Duration;
 
+use keylane_source::text_file::{self, Kind};
 use serde::de::DeserializeOwned;
 
 use crate::Error;
@@ -79,10 +80,10 @@ impl Settings {
     ///
     /// # Errors
     ///
-    /// The file is unreadable or not TOML.
+    /// The file is unreadable, larger than 4 MiB, or not TOML.
     pub fn file(mut self, path: impl AsRef<Path>) -> Result<Self, Error> {
         let name = path.as_ref().display().to_string();
-        let text = std::fs::read_to_string(&path)
+        let text = text_file::read(&path, Kind::Settings)
             .map_err(|error| Error::settings(format!("read the settings file {name}: {error}")))?;
         let mut root = Node::parse(&text, &name).map_err(Error::settings)?;
         if let Some(folder) = path.as_ref().parent() {
@@ -160,8 +161,7 @@ impl Settings {
     }
 
     pub(crate) fn duration(&self, name: &str) -> Result<Option<Duration>, Error> {
-        let parse = |text: String| humantime::parse_duration(&text);
-        self.get(name)?.map(parse).transpose().map_err(|error| self.invalid(name, error))
+        Ok(self.get(name)?.map(|Time(duration)| duration))
     }
 
     /// Deserializes all settings that were not taken. `can_be_off` returns whether the named
@@ -325,8 +325,8 @@ impl TryFrom<String> for Time {
     type Error = String;
 
     fn try_from(text: String) -> Result<Self, String> {
-        let invalid = |_| format!(r#"{text:?} is not a duration such as "250ms" or "30s""#);
-        humantime::parse_duration(&text).map(Self).map_err(invalid)
+        let invalid = || format!(r#"{text:?} is not a duration such as "250ms" or "30s""#);
+        keylane_source::duration::parse(&text).map(Self).ok_or_else(invalid)
     }
 }
 

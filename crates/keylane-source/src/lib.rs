@@ -47,6 +47,9 @@ pub mod advice;
 #[doc(hidden)]
 pub mod analysis;
 mod dead_letter;
+#[cfg(feature = "duration")]
+#[doc(hidden)]
+pub mod duration;
 mod emptied;
 mod error;
 mod event;
@@ -65,6 +68,9 @@ pub mod redrive;
 mod source;
 #[doc(hidden)]
 pub mod states;
+#[cfg(feature = "text-file")]
+#[doc(hidden)]
+pub mod text_file;
 mod topic_client;
 mod trace;
 

@@ -1,29 +1,23 @@
 //! Removes gzip compression and byte order marks, and converts UTF-16 to UTF-8.
 
-use std::collections::VecDeque;
-use std::io::{self, BufReader, Cursor, Read};
+use std::io::{self, BufRead, BufReader, Cursor, Read};
 
+use encoding_rs::{Decoder, DecoderResult, Encoding};
 use flate2::read::MultiGzDecoder;
 
-/// Returns a reader of the file's decompressed text, with UTF-16 converted to UTF-8. Other
-/// encodings pass through unchanged.
-pub(super) fn text(bytes: impl Read + 'static) -> io::Result<Box<dyn Read>> {
+/// Returns a reader of the file's decompressed text. Text with a byte order mark is converted to
+/// UTF-8, and other bytes pass through unchanged.
+pub fn text(bytes: impl Read + 'static) -> io::Result<Box<dyn Read>> {
     let (mut magic, mut bytes) = peek(bytes)?;
     if magic.starts_with(b"\x1f\x8b") {
         (magic, bytes) = peek(MultiGzDecoder::new(bytes))?;
     }
-    match magic[..] {
-        [0xff, 0xfe, ..] => (magic, bytes) = peek(utf16(bytes, u16::from_le_bytes))?,
-        [0xfe, 0xff, ..] => (magic, bytes) = peek(utf16(bytes, u16::from_be_bytes))?,
-        [b'P', b'K', 3, 4] | [0xd0, 0xcf, 0x11, 0xe0] => {
-            return Err(io::Error::other("this is a spreadsheet or ZIP file; export it as CSV"));
-        }
-        _ => {}
+    if let [b'P', b'K', 3, 4] | [0xd0, 0xcf, 0x11, 0xe0] = magic[..] {
+        return Err(io::Error::other("this is a spreadsheet or ZIP file; export it as CSV"));
     }
-    if magic.starts_with("\u{feff}".as_bytes()) {
-        bytes.read_exact(&mut [0; 3])?;
-    }
-    Ok(bytes)
+    let Some((encoding, _)) = Encoding::for_bom(&magic) else { return Ok(bytes) };
+    let decoder = Some(encoding.new_decoder_with_bom_removal());
+    Ok(Box::new(Decoded { bytes: BufReader::new(bytes), decoder, text: Cursor::default() }))
 }
 
 /// Returns the first four bytes, and a reader of all bytes.
@@ -33,29 +27,35 @@ fn peek(mut bytes: impl Read + 'static) -> io::Result<(Vec<u8>, Box<dyn Read>)> 
     Ok((magic.clone(), Box::new(Cursor::new(magic).chain(bytes))))
 }
 
-fn utf16(bytes: Box<dyn Read>, unit: fn([u8; 2]) -> u16) -> impl Read {
-    Utf16 { bytes: BufReader::new(bytes), unit, decoded: VecDeque::new() }
-}
-
-struct Utf16 {
+/// Adapts a decoder to `Read`. Unlike the crate `encoding_rs_io`, it fails on malformed input
+/// instead of replacing it.
+struct Decoded {
     bytes: BufReader<Box<dyn Read>>,
-    unit: fn([u8; 2]) -> u16,
-    decoded: VecDeque<u8>,
+    /// `None` after the end of the input.
+    decoder: Option<Decoder>,
+    text: Cursor<String>,
 }
 
-impl Read for Utf16 {
+impl Read for Decoded {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let (mut units, mut pair) = (Vec::new(), [0; 2]);
-        while self.decoded.is_empty() && self.bytes.read(&mut pair[..1])? == 1 {
-            self.bytes.read_exact(&mut pair[1..])?;
-            let unit = (self.unit)(pair);
-            units.push(unit);
-            let is_high_surrogate = (0xd800..0xdc00).contains(&unit);
-            if units.len() >= 1_024 + usize::from(is_high_surrogate) {
-                break;
+        while self.text.fill_buf()?.is_empty()
+            && let Some(decoder) = &mut self.decoder
+        {
+            let bytes = self.bytes.fill_buf()?;
+            let is_last = bytes.is_empty();
+            let mut text = String::with_capacity(1 << 15);
+            let (result, used) =
+                decoder.decode_to_string_without_replacement(bytes, &mut text, is_last);
+            if let DecoderResult::Malformed(..) = result {
+                let problem = format!("the input is not valid {}", decoder.encoding().name());
+                return Err(io::Error::new(io::ErrorKind::InvalidData, problem));
+            }
+            self.bytes.consume(used);
+            self.text = Cursor::new(text);
+            if is_last {
+                self.decoder = None;
             }
         }
-        self.decoded.extend(String::from_utf16(&units).map_err(io::Error::other)?.bytes());
-        self.decoded.read(buffer)
+        self.text.read(buffer)
     }
 }

@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use keylane_source::SeekTo;
+use keylane_source::text_file::{self, Kind};
 use parking_lot::Mutex;
 
 use super::Properties;
@@ -48,15 +49,16 @@ pub struct ClientProperties {
 }
 
 impl ClientProperties {
-    /// Reads a file in UTF-8, ISO 8859-1, or UTF-16 with a byte order mark.
+    /// Reads a file of at most 4 MiB, in UTF-8 or in UTF-16 with a byte order mark.
     ///
     /// # Errors
     ///
-    /// The file is unreadable, or [`parse`](Self::parse) fails.
+    /// The file is unreadable, too large or not valid text, or [`parse`](Self::parse) fails.
     pub fn read(path: impl AsRef<Path>) -> Result<Self, Error> {
         let path = path.as_ref();
-        let bytes = std::fs::read(path).map_err(|error| Error::new(error.to_string()));
-        let parsed = bytes.and_then(|bytes| Self::parse(&syntax::decode(&bytes)?));
+        let text = text_file::read(path, Kind::Settings);
+        let text = text.map_err(|error| Error::new(error.to_string()));
+        let parsed = text.and_then(|text| Self::parse(&text));
         parsed.map_err(|error| Error::new(format!("{}: {error}", path.display())))
     }
 

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use keylane_source::text_file::{self, Kind};
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq;
 
@@ -31,7 +32,7 @@ fn check(text: &str) -> Result<String, String> {
 }
 
 fn read(file: &Path) -> Result<String, String> {
-    check(&std::fs::read_to_string(file).map_err(|error| error.to_string())?)
+    check(&text_file::read(file, Kind::Secret).map_err(|error| error.to_string())?)
 }
 
 impl Token {

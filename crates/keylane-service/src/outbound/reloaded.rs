@@ -1,16 +1,13 @@
 //! Values that are reloaded from their files at most once per second, so that secrets can be
 //! rotated.
 
-use std::io::Read;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use keylane_source::text_file::{self, Kind};
 use parking_lot::Mutex;
 
 const RELOAD_AFTER: Duration = Duration::from_secs(1);
-/// The maximum file size, which is enough for a bundle of all public root certificates.
-const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// A cached value that is reloaded on access once its interval has passed.
 pub struct Reloaded<T> {
@@ -53,8 +50,7 @@ impl<T: 'static> Reloaded<T> {
         parse: fn(&str) -> Result<T, &'static str>,
     ) -> Result<Self, String> {
         Self::new(setting, move || {
-            let bytes = read_file(path.as_ref())?;
-            let text = str::from_utf8(&bytes).map_err(|_| "the file is not UTF-8")?;
+            let text = text_file::read(&path, Kind::Secret).map_err(unreadable)?;
             parse(text.trim()).map_err(|problem| format!("the file {problem}"))
         })
     }
@@ -81,11 +77,8 @@ impl<T: 'static> Reloaded<T> {
     }
 }
 
-/// Reads a file. Errors omit the path, in case the user gave the secret itself instead of a path.
-pub(super) fn read_file(path: &Path) -> Result<Vec<u8>, String> {
-    let mut bytes = Vec::new();
-    let file = std::fs::File::open(path);
-    file.and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes))
-        .map_err(|error| format!("the file cannot be read: {error}"))?;
-    Ok(bytes)
+/// Describes a failed read without the path, in case the user gave the secret itself instead of a
+/// path.
+pub(super) fn unreadable(error: std::io::Error) -> String {
+    format!("the file cannot be read: {error}")
 }

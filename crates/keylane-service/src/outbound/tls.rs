@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use keylane_source::text_file::{self, Kind};
 use parking_lot::Mutex;
 use rustls::RootCertStore;
 use rustls::crypto::CryptoProvider;
@@ -13,7 +14,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 
-use super::reloaded::{Reloaded, read_file};
+use super::reloaded::{Reloaded, unreadable};
 
 /// The system's trust store is reloaded less often, because it can have hundreds of files.
 const SYSTEM_RELOAD_AFTER: Duration = Duration::from_secs(60);
@@ -118,10 +119,20 @@ impl<T: Clone> TlsClient<T> {
     }
 }
 
+fn read_pem(file: &Path) -> Result<Vec<u8>, String> {
+    match text_file::read(file, Kind::Pem) {
+        Ok(text) => Ok(text.into_bytes()),
+        Err(error) if error.kind() == std::io::ErrorKind::InvalidData => {
+            Err("the file is not valid text; name a PEM file, not DER or a Java store".to_owned())
+        }
+        Err(error) => Err(unreadable(error)),
+    }
+}
+
 /// Reads a certificate chain. The result is empty if the file is not valid PEM, for example while
 /// it is being written.
 fn read_chain(file: &Path) -> Result<Chain, String> {
-    let chain = CertificateDer::pem_slice_iter(&read_file(file)?).collect::<Result<_, _>>();
+    let chain = CertificateDer::pem_slice_iter(&read_pem(file)?).collect::<Result<_, _>>();
     Ok(chain.unwrap_or_default())
 }
 
@@ -137,7 +148,7 @@ fn read_key_pair(chain_file: &Path, key_file: &Path) -> Result<KeyPair, String> 
     if chain.is_empty() {
         return Err("the file must contain a PEM certificate".to_owned());
     }
-    let key_pem = read_file(key_file).map_err(|error| format!("client_key_file: {error}"))?;
+    let key_pem = read_pem(key_file).map_err(|error| format!("client_key_file: {error}"))?;
     let key = PrivateKeyDer::from_pem_slice(&key_pem)
         .map_err(|_| "found no unencrypted PEM key; name its file with client_key_file")?;
     // Check that certificate and key match: during a renewal, one file is replaced before the

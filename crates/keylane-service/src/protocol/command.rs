@@ -201,7 +201,7 @@ impl Note {
             take("reason").map(from_value).transpose().map_err(|_| "a reason is a text")?;
         let duration = |value: Value| {
             let seconds = value.as_f64().and_then(|it| Duration::try_from_secs_f64(it).ok());
-            let duration = seconds.or_else(|| humantime::parse_duration(value.as_str()?).ok());
+            let duration = seconds.or_else(|| keylane_source::duration::parse(value.as_str()?));
             let expected =
                 r#"expires_in is a positive number of seconds, or a duration such as "2h""#;
             duration.filter(|it| !it.is_zero()).ok_or(expected)

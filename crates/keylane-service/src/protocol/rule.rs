@@ -146,13 +146,11 @@ pub fn is_stand_in(name: &str) -> bool {
         || ["(hidden)", "(no key)"].contains(&name)
 }
 
-pub(crate) fn from_hex(hex: &str) -> Result<Vec<u8>, String> {
-    let digit = |byte: u8| u8::try_from(char::from(byte).to_digit(16)?).ok();
-    let byte = |pair: &[u8]| Some(digit(pair[0])? << 4 | digit(*pair.get(1)?)?);
-    let bytes: Option<_> = hex.as_bytes().chunks(2).map(byte).collect();
-    bytes.ok_or_else(|| "key_hex and tenant_hex need two hexadecimal digits per byte".into())
+pub(crate) fn from_hex(text: &str) -> Result<Vec<u8>, String> {
+    hex::decode(text)
+        .map_err(|_| "key_hex and tenant_hex need two hexadecimal digits per byte".into())
 }
 
 pub(crate) fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(bytes)
 }

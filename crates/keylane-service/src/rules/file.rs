@@ -4,8 +4,9 @@ use std::collections::HashSet;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
+use keylane_source::text_file::{self, Kind};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use toml_edit::{DocumentMut, Item};
@@ -18,11 +19,11 @@ const LOCK_ATTEMPTS: u32 = 500;
 const CREATED: &str = "# Created by the admin API at ";
 
 pub(super) fn new_text() -> String {
-    format!("{CREATED}{}\n", humantime::format_rfc3339_millis(SystemTime::now()))
+    format!("{CREATED}{:.3}\n", jiff::Timestamp::now())
 }
 
 pub(super) fn read(path: &Path) -> Result<String, String> {
-    fs::read_to_string(path).map_err(|error| format!("read {}: {error}", path.display()))
+    text_file::read(path, Kind::Rules).map_err(|error| format!("read {}: {error}", path.display()))
 }
 
 /// Returns whether the file is missing from an existing folder. A missing folder or a dangling link
@@ -70,7 +71,6 @@ pub(super) fn read_filled(path: &Path) -> Result<String, String> {
 
 /// Applies a change to the file's text. `stored` is the parsed form of `text`.
 pub(super) fn edit(text: &str, stored: &Layer, change: &Change) -> Result<String, String> {
-    let text = text.trim_start_matches('\u{feff}');
     // Split off the leading comments. Otherwise they would be removed with the first rule, or end
     // up below a new one.
     let is_comment = |line: &&str| line.trim().is_empty() || line.trim().starts_with('#');
@@ -155,6 +155,7 @@ impl Writer {
     }
 
     pub(super) fn replace(&self, text: &str) -> io::Result<()> {
+        Kind::Rules.check_size(text.len())?;
         let temporary = self.path.with_added_extension("new");
         let mut file = File::create(&temporary)?;
         if !is_missing(&self.path) {

@@ -52,19 +52,12 @@ impl de::Error for Invalid {
 
 /// Parses an integer with an optional unit of bytes, such as `1_000`, `64MiB`, `256Mi` or `1 GB`.
 fn integer(text: &str) -> Option<i128> {
-    const UNITS: [(&str, i128); 5] = [("", 0), ("k", 1), ("m", 2), ("g", 3), ("t", 4)];
-
-    let digits = text.trim_end_matches(char::is_alphabetic);
-    let unit = text[digits.len()..].to_ascii_lowercase();
-    let binary = unit.strip_suffix("ib").or(unit.strip_suffix('i'));
-    let (prefix, base) = match (binary, unit.strip_suffix('b')) {
-        (Some(prefix), _) if !prefix.is_empty() => (prefix, 1_024),
-        (_, Some(prefix)) => (prefix, 1_000),
-        _ => (unit.is_empty().then_some("")?, 1),
-    };
-    let (_, power) = UNITS.into_iter().find(|(name, _)| *name == prefix)?;
-    let number: i128 = digits.trim().replace('_', "").parse().ok()?;
-    (0..power).try_fold(number, |number, _| number.checked_mul(base))
+    let text = text.trim();
+    // Require the end of a unit of bytes, so that neither `5m` nor `1.5` is read as a count.
+    if text.ends_with(['b', 'B', 'i', 'I']) {
+        return parse_size::parse_size(text).ok().map(i128::from);
+    }
+    text.replace('_', "").parse().ok()
 }
 
 /// Returns the variant that matches `text`, ignoring case, hyphens and underscores. Returns `text`
@@ -284,7 +277,8 @@ mod tests {
     fn sizes_have_binary_and_decimal_units() {
         let valid = ["7", "-7", "7B", "64MiB", "2 kB", "1tib", "256Mi", "1_000"].map(integer);
         assert_eq!(valid, [7, -7, 7, 64 << 20, 2_000, 1 << 40, 256 << 20, 1_000].map(Some));
+        assert_eq!(integer("1.5GiB"), Some(3 << 29));
         let huge = format!("{}TiB", i128::MAX);
-        assert_eq!(["", "MiB", "64M", "1iB", "1.5GB", "5s", "1é", &huge].map(integer), [None; 8]);
+        assert_eq!(["", "MiB", "64M", "1.5", "1,5GB", "5s", "1é", &huge].map(integer), [None; 8]);
     }
 }

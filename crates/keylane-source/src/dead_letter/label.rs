@@ -33,23 +33,8 @@ pub(crate) fn encode(label: &[u8]) -> String {
 
 /// Reverses [`encode`]. An incomplete escape, which only another program can have written, is left
 /// unchanged.
-pub(crate) fn decode(mut text: &[u8]) -> Cow<'_, [u8]> {
-    if text == b"%" {
-        return Cow::Borrowed(&[]);
-    }
-    if !text.contains(&b'%') {
-        return Cow::Borrowed(text);
-    }
-    let digit = |digit: &u8| char::from(*digit).to_digit(16);
-    let escaped =
-        |rest: &[u8]| u8::try_from(digit(rest.first()?)? * 16 + digit(rest.get(1)?)?).ok();
-    let mut label = Vec::new();
-    while let [first, rest @ ..] = text {
-        let byte = escaped(rest).filter(|_| *first == b'%');
-        label.push(byte.unwrap_or(*first));
-        text = if byte.is_some() { &rest[2..] } else { rest };
-    }
-    Cow::Owned(label)
+pub(crate) fn decode(text: &[u8]) -> Cow<'_, [u8]> {
+    if text == b"%" { Cow::Borrowed(&[]) } else { percent_encoding::percent_decode(text).into() }
 }
 
 #[cfg(test)]

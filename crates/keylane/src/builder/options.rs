@@ -64,8 +64,7 @@ overrides! {
     ///     "shards": 64,
     ///     "call_timeout": "30s",
     ///     "failure": { "give_up_after": "10m", "then": "skip", "backoff": { "max": "1m 30s" } },
-    ///     "circuit_breaker": true,
-    ///     "dead_letter_budget": true,
+    ///     "circuit_breaker": { "open_time_max": "1h" },
     ///     "rate_limit": { "per_second": 500, "burst": 50 }
     /// }"#)?;
     /// keylane::Consumer::builder(source).options(options).check()?;
@@ -102,15 +101,13 @@ overrides! {
         concurrency_limit: usize,
         rate_limit: Rate,
         key_rate_limit: Rate,
-        circuit_breaker: Switch<BreakerOptions> => |mut builder, Switch(options)| {
-            let breaker = &mut builder.config.flow.circuit_breaker;
-            *breaker = options.map(|options| options.apply(breaker.unwrap_or_default()));
-            builder
+        circuit_breaker: Switch<BreakerOptions> => |builder, Switch(options)| {
+            let earlier = builder.protections.breaker.resolve(true).unwrap_or_default();
+            builder.circuit_breaker(options.map(|options| options.apply(earlier)))
         },
-        dead_letter_budget: Switch<BudgetOptions> => |mut builder, Switch(options)| {
-            let budget = &mut builder.config.flow.dead_letter_budget;
-            *budget = options.map(|options| options.apply(budget.unwrap_or_default()));
-            builder
+        dead_letter_budget: Switch<BudgetOptions> => |builder, Switch(options)| {
+            let earlier = builder.protections.budget.resolve(true).unwrap_or_default();
+            builder.dead_letter_budget(options.map(|options| options.apply(earlier)))
         },
         dead_key_after: u32,
         adaptive_concurrency: Switch<AdaptiveOptions> => |mut builder, Switch(options)| {
@@ -202,8 +199,16 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     }
 
     fn cast<N>(self) -> ConsumerBuilder<S, N> {
-        let Self { source, config, has_shards, open_max, sink, mode: _ } = self;
-        ConsumerBuilder { source, config, has_shards, open_max, sink, mode: PhantomData }
+        let Self { source, config, has_shards, open_max, sink, protections, mode: _ } = self;
+        ConsumerBuilder {
+            source,
+            config,
+            has_shards,
+            open_max,
+            sink,
+            protections,
+            mode: PhantomData,
+        }
     }
 }
 
@@ -231,8 +236,8 @@ impl Visitor<'_> for Time {
     }
 
     fn visit_str<E: de::Error>(self, text: &str) -> Result<Self, E> {
-        let parsed = humantime::parse_duration(text);
-        parsed.map(Self).map_err(|_| E::invalid_value(Unexpected::Str(text), &self))
+        let parsed = keylane_source::duration::parse(text);
+        parsed.map(Self).ok_or_else(|| E::invalid_value(Unexpected::Str(text), &self))
     }
 }
 
@@ -332,8 +337,10 @@ mod tests {
         let builder = Consumer::builder(Script::new().source()).failure(policy);
         let builder =
             builder.circuit_breaker(breaker.failures(9)).adaptive_concurrency(Adaptive::default());
-        let ConsumerBuilder { config, has_shards, .. } = builder.options(options.unwrap());
-        assert!(config.span_is_explicit && !config.in_flight_is_explicit && !has_shards);
+        let ConsumerBuilder { mut config, has_shards, protections, .. } =
+            builder.options(options.unwrap());
+        protections.apply(&mut config, false);
+        assert!(!config.has_in_flight_max && !has_shards);
         assert_eq!((format!("{:?}", config.mode), config.span_max), ("QueueLocked".to_owned(), 7));
         assert_eq!(
             (config.linger, config.start_from),

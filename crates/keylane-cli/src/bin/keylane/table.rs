@@ -46,5 +46,5 @@ pub(crate) fn print_json(objects: impl IntoIterator<Item = Value>) -> Result {
 }
 
 pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(bytes)
 }

@@ -4,12 +4,10 @@ use std::time::Duration;
 
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
-use jiff::{Span, SpanRelativeTo, Timestamp};
+use jiff::{Span, Timestamp};
 
 pub(crate) fn handler_time(text: &str) -> Result<Duration, &'static str> {
-    let time =
-        text.parse::<Span>().and_then(|it| it.to_duration(SpanRelativeTo::days_are_24_hours()));
-    let time = time.ok().and_then(|time| Duration::try_from(time).ok());
+    let time = keylane_source::duration::parse(text);
     time.filter(|time| !time.is_zero())
         .ok_or("expected a positive duration such as 500us, 20ms, 1.5s, 2h or 1d")
 }
@@ -41,9 +39,7 @@ pub(crate) fn time_ms(text: &str) -> Result<i64, &'static str> {
 }
 
 pub(crate) fn hex(text: &str) -> Result<Box<[u8]>, &'static str> {
-    let digit = |digit: &u8| char::from(*digit).to_digit(16);
-    let byte = |pair: &[u8]| u8::try_from(digit(pair.first()?)? * 16 + digit(pair.get(1)?)?).ok();
-    text.as_bytes().chunks(2).map(byte).collect::<Option<_>>().ok_or("expected pairs of hex digits")
+    hex::decode(text).map(Vec::into_boxed_slice).map_err(|_| "expected pairs of hex digits")
 }
 
 #[cfg(test)]

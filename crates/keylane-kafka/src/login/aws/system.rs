@@ -7,6 +7,7 @@ use std::sync::{Arc, LazyLock, mpsc};
 use std::time::Duration;
 
 use bytes::Bytes;
+use keylane_source::text_file::{self, Kind};
 use reqsign_core::crypto::CryptoProvider;
 use reqsign_core::{
     CommandExecute, CommandOutput, Context, Error, FileRead, HttpSend, OsEnv, Result,
@@ -46,7 +47,7 @@ pub(in super::super) fn context() -> Context {
 
 impl FileRead for System {
     async fn file_read(&self, path: &str) -> Result<Vec<u8>> {
-        Ok(std::fs::read(path)?)
+        Ok(text_file::read(path, Kind::Settings)?.into_bytes())
     }
 }
 

@@ -1,5 +1,7 @@
 //! The syntax of `java.util.Properties`. Values are trimmed, as Kafka's Java client does.
 
+use std::collections::HashSet;
+
 use super::has_prefix;
 use crate::Error;
 use crate::properties::property;
@@ -30,23 +32,10 @@ impl Entry {
     }
 }
 
-pub(super) fn decode(bytes: &[u8]) -> Result<String, Error> {
-    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let (pairs, rest) = bytes.as_chunks();
-        let text: Result<_, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
-        text.ok().filter(|_| rest.is_empty()).ok_or_else(|| Error::new("invalid UTF-16"))
-    };
-    match (bytes, str::from_utf8(bytes)) {
-        ([0xff, 0xfe, rest @ ..], _) => utf16(rest, u16::from_le_bytes),
-        ([0xfe, 0xff, rest @ ..], _) => utf16(rest, u16::from_be_bytes),
-        (_, Ok(text)) => Ok(text.to_owned()),
-        (_, Err(_)) => Ok(bytes.iter().copied().map(char::from).collect()),
-    }
-}
-
 /// Returns the last entry of each property.
 pub(super) fn entries(text: &str) -> Result<Vec<Entry>, Error> {
     let text = text.replace("\r\n", "\n");
+    // Each of several concatenated files may start with a byte order mark.
     let is_padding = |c: char| c.is_whitespace() || c == '\u{feff}';
     let mut lines = text.split(['\n', '\r']).map(|line| line.trim_matches(is_padding)).zip(1..);
     let mut entries = Vec::<Entry>::new();
@@ -55,20 +44,32 @@ pub(super) fn entries(text: &str) -> Result<Vec<Entry>, Error> {
             continue;
         }
         let mut joined = first.to_owned();
-        while joined.bytes().rev().take_while(|byte| *byte == b'\\').count() % 2 == 1 {
+        let mut last = first;
+        while is_continued(last) {
             joined.pop();
-            let next = lines.next().map_or("", |(next, _)| next);
-            if has_prefix(next, "security. sasl. ssl.") && next.contains('=') {
+            last = lines.next().map_or("", |(next, _)| next);
+            if has_prefix(last, "security. sasl. ssl.") && last.contains('=') {
                 let reason = "its final backslash would swallow the next security setting";
                 return Err(Error::new(format!("line {line}: {reason}")));
             }
-            joined.push_str(next);
+            joined.push_str(last);
         }
-        let entry = entry(&joined, line)?;
-        entries.retain(|earlier| property(&earlier.name) != property(&entry.name));
-        entries.push(entry);
+        entries.push(entry(&joined, line)?);
     }
-    Ok(entries)
+    let mut seen = HashSet::new();
+    let mut latest = Vec::new();
+    for entry in entries.into_iter().rev() {
+        if seen.insert(property(&entry.name)) {
+            latest.push(entry);
+        }
+    }
+    latest.reverse();
+    Ok(latest)
+}
+
+/// Whether a line ends with a backslash that is not itself escaped.
+fn is_continued(line: &str) -> bool {
+    line.bytes().rev().take_while(|byte| *byte == b'\\').count() % 2 == 1
 }
 
 fn entry(text: &str, line: usize) -> Result<Entry, Error> {

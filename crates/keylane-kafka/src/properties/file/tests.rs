@@ -27,7 +27,7 @@ fn a_cloud_file_is_translated_in_every_encoding() {
     let windows = format!("\u{feff}{}", CLOUD.replace('\n', " \r\n"));
     let encodings: [Vec<u8>; 5] = [
         CLOUD.into(),
-        CLOUD.replace('\n', "\r").chars().map(|c| u8::try_from(c).unwrap()).collect(),
+        CLOUD.replace('\n', "\r").into(),
         windows.encode_utf16().flat_map(u16::to_le_bytes).collect(),
         windows.encode_utf16().flat_map(u16::to_be_bytes).collect(),
         windows.into(),
@@ -44,6 +44,32 @@ fn a_cloud_file_is_translated_in_every_encoding() {
         assert_eq!(file.ignored().count(), 4);
         assert!(!format!("{file:?}").contains("hunter2"));
     }
+}
+
+#[test]
+fn a_file_that_is_not_text_or_too_large_is_refused() {
+    for (bytes, end) in [
+        (
+            b"acks=1\nsasl.password=\xe9".to_vec(),
+            "line 2 is not valid text; save the file as UTF-8",
+        ),
+        (vec![b'#'; (4 << 20) + 1], "the file exceeds the limit of 4 MiB"),
+    ] {
+        let path = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&path, bytes).unwrap();
+        let error = ClientProperties::read(&path).unwrap_err().to_string();
+        assert!(error.ends_with(end), "{error}");
+    }
+}
+
+/// A parser that compared each line with all earlier ones would take hours.
+#[test]
+fn a_long_file_keeps_the_last_value_of_each_property() {
+    let line = |n: u32| format!("schema.registry.p{}={n}\n", n % 50_000);
+    let text: String = (0..100_000).map(line).collect();
+    let file = ClientProperties::parse(&text).unwrap();
+    let values = file.schema_registry().map(|(_, value)| value.parse::<u32>().unwrap());
+    assert_eq!((values.min(), file.ignored().count()), (Some(50_000), 50_000));
 }
 
 #[test]

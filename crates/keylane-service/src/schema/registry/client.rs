@@ -6,6 +6,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use keylane_source::text_file::{self, Kind};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use ureq::http::HeaderValue;
@@ -268,7 +269,7 @@ impl Login {
             Self::None => Ok(None),
             Self::Fixed(value) => Ok(Some(value.clone())),
             Self::TokenFile(path) => {
-                let token = std::fs::read_to_string(path).map_err(|error| error.to_string());
+                let token = text_file::read(path, Kind::Secret).map_err(|error| error.to_string());
                 let value = token.and_then(|token| bearer(&token));
                 value.map(Some).map_err(|it| format!("has no token in {}: {it}", path.display()))
             }
@@ -277,7 +278,7 @@ impl Login {
 }
 
 pub(super) fn bearer(token: &str) -> Result<HeaderValue, String> {
-    match token.trim_start_matches('\u{feff}').trim() {
+    match token.trim() {
         "" => Err("it is empty".to_owned()),
         token => secret(&format!("Bearer {token}")),
     }

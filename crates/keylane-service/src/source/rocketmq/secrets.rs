@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use keylane::BoxError;
 use keylane::rocketmq::{Access, Credentials};
+use keylane_source::text_file::{self, Kind};
 
 use crate::{Error, Settings};
 
@@ -55,7 +56,7 @@ impl Secret {
             Self::Value(value) => return Ok(value.clone()),
             Self::File(file) => file,
         };
-        match std::fs::read_to_string(file).as_deref().map(str::trim) {
+        match text_file::read(file, Kind::Secret).as_deref().map(str::trim) {
             Err(error) => Err(format!("{}: {error}", file.display())),
             Ok("") => Err(format!("{}: the file is empty", file.display())),
             Ok(secret) => Ok(secret.to_owned()),

@@ -303,8 +303,8 @@ async fn receive(
 
 fn duration(settings: &mut Settings, name: &str) -> Result<Option<Duration>, Error> {
     let Some(text) = settings.take::<String>(name)? else { return Ok(None) };
-    match humantime::parse_duration(&text) {
-        Ok(duration) if !duration.is_zero() && duration <= DURATION_MAX => Ok(Some(duration)),
+    match keylane_source::duration::parse(&text) {
+        Some(duration) if !duration.is_zero() && duration <= DURATION_MAX => Ok(Some(duration)),
         _ => Err(settings.invalid(name, "must be a positive duration such as 30s, at most a year")),
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::Args;
 use keylane_cli::{Failure, Result};
 use keylane_service::operator::{MemberStatus, Partition, Refusal, split_queue};
+use keylane_source::text_file::{self, Kind};
 
 use super::address::{Address, Name};
 use super::broker::BrokerFlags;
@@ -130,7 +131,7 @@ impl GroupFlags {
 
     fn token(&self) -> Result<Option<String>> {
         let read = |path: &PathBuf| {
-            std::fs::read_to_string(path).map_err(|error| {
+            text_file::read(path, Kind::Secret).map_err(|error| {
                 Failure::other(format!("the token file {}", path.display()), error)
             })
         };
