@@ -38,7 +38,8 @@ pub(crate) fn open(folder: &Path, options: &Options) -> Result<Core, Error> {
     disk::exclude_others(folder);
     recovery.append(core.recovery);
     if !recovery.is_clean() {
-        ::log::warn!("opened the log in {folder:?}:\n{recovery}");
+        let level = if recovery.has_losses() { ::log::Level::Error } else { ::log::Level::Warn };
+        ::log::log!(level, "opened the log in {folder:?}:\n{recovery}");
     }
     Ok(Core { _lock: Some(lock), recovery, ..core })
 }

@@ -88,6 +88,12 @@ impl Report {
         self.findings.is_empty() && self.lost.is_empty()
     }
 
+    /// Returns whether records are lost, or may be.
+    pub(crate) fn has_losses(&self) -> bool {
+        let is_gap = |finding: &Finding| matches!(finding, Finding::OffsetGap { .. });
+        !self.lost.is_empty() || self.findings.iter().any(is_gap)
+    }
+
     pub(crate) fn add_damaged(&mut self, reason: impl ToString) {
         self.findings.push(Finding::DamagedFile { reason: reason.to_string() });
     }

@@ -86,7 +86,7 @@ impl Agent {
         let Some(error) = link.current_error() else { return false };
         let blocking_error = match group.membership.settings.wait_max {
             Some(wait_max) if waited >= wait_max => {
-                log::warn!("starting without the group's rules, after state_wait_max: {error}");
+                log::error!("starting without the group's rules, after state_wait_max: {error}");
                 return true;
             }
             // On RocketMQ, never treat the error as fatal: it reports a topic as missing while the
@@ -130,7 +130,7 @@ impl Agent {
     fn log_outage(&mut self, group: &Group) {
         let problem = group.link().problem();
         match (std::mem::replace(&mut self.had_problem, problem.is_some()), problem) {
-            (false, Some(error)) => log::warn!("keeping the last known rules and limits: {error}"),
+            (false, Some(error)) => log::error!("keeping the last known rules and limits: {error}"),
             (true, None) => log::info!("the state topic is available again"),
             _ => {}
         }

@@ -127,7 +127,7 @@ impl KeyWatch {
             let latest = (Instant::now(), message.queue(), message.offset());
             let previous = self.last_missing.lock().replace(latest);
             if previous.is_none_or(|(at, ..)| latest.0 - at >= MISSING_LASTS) {
-                self.missing_problem().inspect(|what| log::warn!("{what}"));
+                self.missing_problem().inspect(|what| log::error!("{what}"));
             }
         }
         key
@@ -150,7 +150,7 @@ impl KeyWatch {
         topic.note_doubts(name, now);
         for problem in self.topic_problems(name, topic) {
             if topic.logged.insert(problem.kind) {
-                log::warn!("{}", problem.what);
+                log::error!("{}", problem.what);
             }
         }
     }
