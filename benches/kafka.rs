@@ -134,13 +134,15 @@ impl Topic {
         }
         let producer = KafkaProducer::builder(servers).set("linger.ms", "50").build()?;
         producer.create_topic(&topic.name, partitions)?; // It may exist and be empty.
-        for n in 0..messages {
-            let key = key(n);
-            let record =
-                Record::to(&topic.name).partition(u32::try_from(n % u64::from(partitions))?);
-            producer.send(record.key(key.as_bytes()).payload(&[b'x'; BYTES]))?;
-        }
-        producer.flush(PATIENCE)?;
+        producer.send_all(|bulk| {
+            for n in 0..messages {
+                let key = key(n);
+                let record =
+                    Record::to(&topic.name).partition(u32::try_from(n % u64::from(partitions))?);
+                bulk.push(record.key(key.as_bytes()).payload(&[b'x'; BYTES]))?;
+            }
+            Ok(())
+        })?;
         Ok(topic)
     }
 

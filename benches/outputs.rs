@@ -71,12 +71,15 @@ impl Topics {
         for name in [&input, &output] {
             assert!(producer.create_topic(name, PARTITIONS)?, "{name} exists");
         }
-        for n in 0..messages {
-            let key = (n.wrapping_mul(7_919) % 10_000).to_le_bytes();
-            let record = Record::to(&input).partition(u32::try_from(n % u64::from(PARTITIONS))?);
-            producer.send(record.key(&key).payload(&[7; 100]))?;
-        }
-        producer.flush(PATIENCE)?;
+        producer.send_all(|bulk| {
+            for n in 0..messages {
+                let key = (n.wrapping_mul(7_919) % 10_000).to_le_bytes();
+                let record =
+                    Record::to(&input).partition(u32::try_from(n % u64::from(PARTITIONS))?);
+                bulk.push(record.key(&key).payload(&[7; 100]))?;
+            }
+            Ok(())
+        })?;
         Ok(Self { servers: servers.to_owned(), input, output, messages })
     }
 

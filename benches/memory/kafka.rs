@@ -1,7 +1,5 @@
 //! The Kafka source, on librdkafka's mock cluster. The mock retains only 5 MB per partition.
 
-use std::time::Duration;
-
 use keylane::Headers;
 use keylane_kafka::{KafkaProducer, KafkaSource, Record};
 use rdkafka::ClientConfig;
@@ -22,14 +20,16 @@ pub(super) fn fill(shape: Shape) -> Filled {
     let payload = vec![7; shape.bytes];
     let headers: Headers =
         shape.header_list().into_iter().map(|(name, it)| (name, Some(it))).collect();
-    for n in 0..shape.each().min(KEPT / shape.message_bytes() as u64).min(90_000) {
-        for queue in 0..shape.queues {
-            let key = (n * 7 + u64::from(queue)).to_le_bytes();
-            let record = Record::to("t").partition(queue).key(&key).payload(&payload);
-            producer.send(record.headers(&headers))?;
+    producer.send_all(|bulk| {
+        for n in 0..shape.each().min(KEPT / shape.message_bytes() as u64).min(90_000) {
+            for queue in 0..shape.queues {
+                let key = (n * 7 + u64::from(queue)).to_le_bytes();
+                let record = Record::to("t").partition(queue).key(&key).payload(&payload);
+                bulk.push(record.headers(&headers))?;
+            }
         }
-    }
-    producer.flush(Duration::from_secs(60))?;
+        Ok(())
+    })?;
     Ok((servers, Box::new(owner)))
 }
 

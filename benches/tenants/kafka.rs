@@ -6,8 +6,6 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 use keylane_kafka::{KafkaDeadLetters, KafkaProducer, KafkaSource, Record};
 use keylane_testkit::arrivals::Arrival;
 
-use crate::SECOND;
-
 pub(crate) struct Topic {
     servers: String,
     name: String,
@@ -43,19 +41,27 @@ impl Topic {
 
     /// Sends each message at its scheduled time. The payload is the message's number.
     pub(crate) fn produce(&self, arrivals: &[Arrival], began: Instant) {
-        for (number, arrival) in (0_u64..).zip(arrivals) {
-            thread::sleep(arrival.at.saturating_sub(began.elapsed()));
-            self.send(arrival.queue, &arrival.key, &number.to_le_bytes());
-        }
-        self.flush();
+        let sent = self.producer.send_all(|bulk| {
+            for (number, arrival) in (0_u64..).zip(arrivals) {
+                thread::sleep(arrival.at.saturating_sub(began.elapsed()));
+                let record = Record::to(&self.name).partition(arrival.queue).key(&arrival.key);
+                bulk.push(record.payload(&number.to_le_bytes()))?;
+            }
+            Ok(())
+        });
+        sent.expect("the broker stores them");
     }
 
-    pub(crate) fn send(&self, partition: u32, key: &[u8], payload: &[u8]) {
-        let record = Record::to(&self.name).partition(partition).key(key).payload(payload);
-        self.producer.send(record).expect("the producer takes it");
-    }
-
-    pub(crate) fn flush(&self) {
-        self.producer.flush(60 * SECOND).expect("the broker stores them");
+    /// Sends one key's messages to the first partition.
+    pub(crate) fn fill(&self, key: &[u8], payloads: impl Iterator<Item = String>) {
+        let sent = self.producer.send_all(|bulk| {
+            for payload in payloads {
+                bulk.push(
+                    Record::to(&self.name).partition(0).key(key).payload(payload.as_bytes()),
+                )?;
+            }
+            Ok(())
+        });
+        sent.expect("the broker stores them");
     }
 }

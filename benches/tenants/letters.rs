@@ -40,8 +40,7 @@ pub(crate) fn run() {
 
     #[cfg(feature = "kafka")]
     if let [Some(input), Some(dead)] = [1, 1].map(crate::kafka::Topic::create) {
-        payloads().for_each(|payload| input.send(0, KEY.as_bytes(), payload.as_bytes()));
-        input.flush();
+        input.fill(KEY.as_bytes(), payloads());
         dead_letter("Kafka", input.source(), dead.sink());
         check_order(dead.source());
     }

@@ -118,14 +118,17 @@ impl Bench {
         let producer = KafkaProducer::builder(&self.servers).set("linger.ms", "50").build()?;
         producer.create_topic(&self.topic, PARTITIONS)?;
         let mut counts = vec![0; KEYS];
-        for n in 0..self.messages {
-            let key = usize::try_from(xxh3_64(&n.to_le_bytes()) % KEYS as u64)?;
-            let payload = format!("{:PAYLOAD_BYTES$}", format!("[{key},{}]", counts[key]));
-            counts[key] += 1;
-            let record = Record::to(&self.topic).partition(u32::try_from(key)? % PARTITIONS);
-            producer.send(record.key(key.to_string().as_bytes()).payload(payload.as_bytes()))?;
-        }
-        Ok(producer.flush(60 * SECOND)?)
+        let sent = producer.send_all(|bulk| {
+            for n in 0..self.messages {
+                let key = usize::try_from(xxh3_64(&n.to_le_bytes()) % KEYS as u64)?;
+                let payload = format!("{:PAYLOAD_BYTES$}", format!("[{key},{}]", counts[key]));
+                counts[key] += 1;
+                let record = Record::to(&self.topic).partition(u32::try_from(key)? % PARTITIONS);
+                bulk.push(record.key(key.to_string().as_bytes()).payload(payload.as_bytes()))?;
+            }
+            Ok(())
+        });
+        Ok(sent?)
     }
 
     /// Prints one row per contender. Their runs are interleaved, so that noise affects them alike.

@@ -41,35 +41,40 @@ async fn deliver(hook: Hook, _: Call<()>) -> Result<(), &'static str> {
 
 fn send(
     producer: &KafkaProducer,
-    shop: u32,
+    shops: impl IntoIterator<Item = u32>,
     customer: &str,
     effect: Effect,
 ) -> Result<(), BoxError> {
     let payload = serde_json::to_vec(&Hook { customer: customer.to_owned(), effect })?;
-    let key = format!("shop-{shop}");
-    Ok(producer.send(Record::to("hooks").key(key.as_bytes()).payload(&payload))?)
+    producer.send_all(|bulk| {
+        for shop in shops {
+            let key = format!("shop-{shop}");
+            bulk.push(Record::to("hooks").key(key.as_bytes()).payload(&payload))?;
+        }
+        Ok(())
+    })?;
+    Ok(())
 }
 
 fn cause(incident: &str, producer: &KafkaProducer) -> Result<(), BoxError> {
-    let send = |shop, customer, effect| send(producer, shop, customer, effect);
     match incident {
-        "poison" => send(7, "globex", Effect::Fails)?,
-        "hang" => send(5, "globex", Effect::Hangs)?,
-        "endpoint" => (0..2_000).try_for_each(|_| send(9, "globex", Effect::IsRefused))?,
-        "tenant" => (1_000..21_000).try_for_each(|shop| send(shop, "acme", Effect::IsSlow))?,
-        "crash" => send(3, "globex", Effect::Aborts)?,
-        "lag" => (0..20_000).try_for_each(|n| send(100 + n % 900, "globex", Effect::IsSlow))?,
-        _ => return Err("the incidents are poison, hang, endpoint, tenant, crash and lag".into()),
+        "poison" => send(producer, [7], "globex", Effect::Fails),
+        "hang" => send(producer, [5], "globex", Effect::Hangs),
+        "endpoint" => send(producer, [9; 2_000], "globex", Effect::IsRefused),
+        "tenant" => send(producer, 1_000..21_000, "acme", Effect::IsSlow),
+        "crash" => send(producer, [3], "globex", Effect::Aborts),
+        "lag" => send(producer, (0..20_000).map(|n| 100 + n % 900), "globex", Effect::IsSlow),
+        _ => Err("the incidents are poison, hang, endpoint, tenant, crash and lag".into()),
     }
-    Ok(producer.flush(Duration::from_secs(60))?)
 }
 
 /// Produces the healthy traffic around the incidents.
-fn keep_sending(producer: &KafkaProducer) -> Result<(), BoxError> {
-    (0..20).cycle().try_for_each(|shop| {
+fn keep_sending(producer: &KafkaProducer) {
+    for shop in (0..20).cycle() {
         std::thread::sleep(Duration::from_millis(50));
-        send(producer, shop, "globex", Effect::Succeeds)
-    })
+        // The producer logs an outage, and the traffic resumes after it.
+        _ = send(producer, [shop], "globex", Effect::Succeeds);
+    }
 }
 
 #[tokio::main]

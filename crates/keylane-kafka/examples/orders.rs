@@ -21,7 +21,6 @@ fn main() -> Result<(), Box<dyn Error>> {
         let (account, change) = (format!("account-{}", n % 5), format!("change {}", n / 5));
         producer.send(Record::to("orders").key(account.as_bytes()).payload(change.as_bytes()))?;
     }
-    producer.flush(Duration::from_secs(30))?;
 
     let left = AtomicU64::new(20);
     let consumer =

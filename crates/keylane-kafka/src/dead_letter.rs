@@ -158,8 +158,8 @@ impl KafkaDeadLetters {
     /// Sends the dead letter in its own batch, and waits for the result. A rejection then concerns
     /// only this dead letter, which can be resent without its payload.
     fn send_alone(&self, letter: &DeadLetter, ack: Ack) {
-        // Ignore the flush's error, which concerns other dead letters.
-        _ = self.producer.flush(self.close_timeout);
+        // Ignore the error, which concerns other dead letters.
+        _ = self.producer.wait_until_idle(self.close_timeout);
         let (sender, receiver) = sync_channel(1);
         self.enqueue(letter, true, move |result| _ = sender.send(result));
         match receiver.recv_timeout(self.close_timeout) {
@@ -217,10 +217,13 @@ impl DeadLetterSink for KafkaDeadLetters {
     }
 
     fn close(&mut self) {
-        if let Err(error) = self.producer.flush(self.close_timeout) {
+        if let Err(count) = self.producer.wait_until_idle(self.close_timeout) {
             // Only log the error: each unsent dead letter's `Ack` reports a failure when the
             // producer is dropped.
-            log::warn!("close the dead-letter topic {}: {error}", self.topic);
+            log::warn!(
+                "close the dead-letter topic {}: {count} letters are still in flight",
+                self.topic
+            );
         }
     }
 }

@@ -84,7 +84,7 @@ pub use dead_letter::KafkaDeadLetters;
 pub use error::Error;
 #[doc(hidden)]
 pub use native::await_destroyed;
-pub use producer::{KafkaProducer, KafkaProducerBuilder, Record};
+pub use producer::{Bulk, KafkaProducer, KafkaProducerBuilder, Record};
 pub use properties::ClientProperties;
 pub use source::KafkaSource;
 pub use token::{OauthToken, TokenResult};

@@ -548,7 +548,7 @@ fn fill(
     commits: &[&Part],
 ) -> Result<(), (&'static str, Failure)> {
     for output in commits.iter().flat_map(|part| &part.outputs) {
-        producer.send(record(output)).map_err(|error| {
+        producer.send_in_transaction(record(output)).map_err(|error| {
             let (code, text, kind) = (Code::UNKNOWN, error.to_string(), Kind::Transaction);
             ("send an output", Failure { code, text, kind })
         })?;

@@ -13,7 +13,7 @@ use postgres::{Client, NoTls, SimpleQueryMessage};
 use crate::database::Database;
 use crate::recipes::{balance, entry};
 use crate::support::Recipe;
-use crate::{TIMEOUT, until};
+use crate::until;
 
 const DATABASES: &str = include_str!("../../../../docs/guide/databases.md");
 const START: &str = include_str!("../../../../docs/guide/start.md");
@@ -110,14 +110,17 @@ fn the_production_program_fails_no_call() {
     let producer = KafkaProducer::builder(&kafka).build().unwrap();
     producer.create_topic("orders", 4).unwrap();
     producer.create_topic("orders-dead", 1).unwrap();
-    for version in 1..=2 {
-        for id in (0..ORDERS).map(|id| id.to_string()) {
-            let payload = format!(r#"["{id}", "paid", {version}]"#);
-            let record = Record::to("orders").key(id.as_bytes()).payload(payload.as_bytes());
-            producer.send(record).unwrap();
+    let sent = producer.send_all(|bulk| {
+        for version in 1..=2 {
+            for id in (0..ORDERS).map(|id| id.to_string()) {
+                let payload = format!(r#"["{id}", "paid", {version}]"#);
+                let record = Record::to("orders").key(id.as_bytes()).payload(payload.as_bytes());
+                bulk.push(record)?;
+            }
         }
-    }
-    producer.flush(TIMEOUT).unwrap();
+        Ok(())
+    });
+    sent.unwrap();
 
     let log = tempfile::NamedTempFile::new().unwrap();
     let mut command = Command::new(variable("KEYLANE_PRODUCTION"));

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::path::Path;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 use example_bank::{Pool, ids, offsets};
 use keylane::kafka::{KafkaProducer, Record};
@@ -81,14 +81,13 @@ impl Model {
 }
 
 pub(crate) fn produce(to: &KafkaProducer, topic: &str, drafts: &[Draft]) -> Result<(), BoxError> {
-    // The producer's buffer is limited.
-    for drafts in drafts.chunks(50_000) {
+    to.send_all(|bulk| {
         for Draft { queue, account, amount } in drafts {
             let record = Record::to(topic).partition(*queue);
-            to.send(record.key(account.as_bytes()).payload(amount.as_bytes()))?;
+            bulk.push(record.key(account.as_bytes()).payload(amount.as_bytes()))?;
         }
-        to.flush(Duration::from_secs(60))?;
-    }
+        Ok(())
+    })?;
     Ok(())
 }
 

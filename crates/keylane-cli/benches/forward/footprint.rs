@@ -98,8 +98,7 @@ fn cores(bench: &Bench, partitions: u32, rate: u32) -> Result<f64> {
     let (start, before) = (Instant::now(), cpu_time()?);
     for n in (0..).take_while(|_| start.elapsed() < RUN) {
         if rate > 0 {
-            topic.send(n, n % partitions, "")?;
-            topic.producer.flush(RUN)?;
+            topic.send([(n, n % partitions)], "")?;
         }
         sleep((SECOND * (n + 1) / rate.max(1)).saturating_sub(start.elapsed()));
     }
@@ -149,18 +148,23 @@ impl<'a> Topic<'a> {
     fn fill(&self, messages: u32, size: usize) -> Result {
         let field = |n| format!(r#"{{"field":"column_{n:05}","type":"string","optional":true}}"#);
         let schema = (0..size / (field(0).len() + 1)).map(field).collect::<Vec<_>>().join(",");
-        for n in 0..messages {
-            self.send(n, n * self.partitions / messages, &schema)?;
-        }
-        Ok(self.producer.flush(4 * RUN)?)
+        self.send((0..messages).map(|n| (n, n * self.partitions / messages)), &schema)
     }
 
-    fn send(&self, n: u32, partition: u32, schema: &str) -> Result {
-        let (key, id) = (format!("{partition}-{}", n % 200), xxh3_128(&n.to_le_bytes()));
-        // The endpoint reads only the first value.
-        let payload = format!(r#"[0,0] {{"schema":[{schema}],"id":"{id:x}{id}"}}"#);
-        let record = Record::to(&self.name).partition(partition).key(key.as_bytes());
-        Ok(self.producer.send(record.payload(payload.as_bytes()))?)
+    /// Sends the messages with these numbers and partitions.
+    fn send(&self, messages: impl IntoIterator<Item = (u32, u32)>, schema: &str) -> Result {
+        self.producer.send_all(|bulk| {
+            for (n, partition) in messages {
+                let key = format!("{partition}-{}", n % 200);
+                let id = xxh3_128(&n.to_le_bytes());
+                // The endpoint reads only the first value.
+                let payload = format!(r#"[0,0] {{"schema":[{schema}],"id":"{id:x}{id}"}}"#);
+                let record = Record::to(&self.name).partition(partition).key(key.as_bytes());
+                bulk.push(record.payload(payload.as_bytes()))?;
+            }
+            Ok(())
+        })?;
+        Ok(())
     }
 
     fn forwarder(&self, url: &str) -> Command {

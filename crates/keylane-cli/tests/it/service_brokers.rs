@@ -96,7 +96,6 @@ fn kafka_is_checked_without_a_commit_and_sought_by_time() {
         let record = Record::to(&topic).partition(0).key(b"a").payload(b"{}");
         producer.send(record.timestamp_ms(first + n * 1_000)).unwrap();
     }
-    producer.flush(TIMEOUT).unwrap();
     let (source, missing) = (("kafka.servers", &*servers), &*format!("{topic}-missing"));
     check(&topic, &[source], &[], "10 of 10 messages (100 %) have the message key");
     check(&topic, &[source, ("key_field", "id")], &["key"], "0 of 10 messages");
@@ -117,7 +116,6 @@ fn kafka_gets_outputs_and_a_compressed_dead_letter_from_the_settings() {
     for payload in [&b"small"[..], &large] {
         producer.send(Record::to(&topic).key(b"a").payload(payload)).unwrap();
     }
-    producer.flush(TIMEOUT).unwrap();
     let all = [
         ("kafka.servers", &*servers),
         ("kafka.transactional_id", &topic),

@@ -16,7 +16,7 @@ use rdkafka_sys as sys;
 use super::on_activity;
 use crate::signal::Signal;
 
-/// How long dropping the producer waits for messages that were sent but not flushed.
+/// How long dropping the producer waits for messages that are still in flight.
 const LINGER: Duration = Duration::from_millis(100);
 const SLEEP_MAX: Duration = Duration::from_secs(5);
 

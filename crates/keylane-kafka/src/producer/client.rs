@@ -16,7 +16,6 @@ use rdkafka::metadata::Metadata;
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer, ProducerContext};
 use rdkafka::{ClientConfig, Message as _, Offset};
 
-use super::failures::{Failures, Sender};
 use super::{CREATE_TIMEOUT, NotStored};
 use crate::native::{self, Code, PolledProducer};
 use crate::properties::Properties;
@@ -27,9 +26,10 @@ use crate::transactions::{Activity, Failure, STEP_TIMEOUT, Step};
 #[derive(Default)]
 pub(super) struct Delivery {
     pub(super) on_delivery: Mutex<Option<DeliveryCallback>>,
-    /// The thread whose flush reports a failure, if there is no callback.
-    pub(super) sender: Sender,
 }
+
+/// The error of the first failed message that had no callback.
+pub(super) type FirstFailure = Arc<Mutex<Option<String>>>;
 
 pub(super) type DeliveryCallback = Box<dyn FnOnce(Result<(), NotStored>) + Send>;
 
@@ -37,7 +37,7 @@ pub(super) type DeliveryCallback = Box<dyn FnOnce(Result<(), NotStored>) + Send>
 /// from the context's type whether to request tokens, so the choice is the const parameter
 /// `TOKENS`.
 pub(super) struct Deliveries<const TOKENS: bool> {
-    failures: Arc<Mutex<Failures>>,
+    first_failure: FirstFailure,
     properties: Properties,
     is_idempotent: bool,
     /// Whether the broker has denied the producer a producer id, which is a fatal error.
@@ -48,13 +48,13 @@ pub(super) struct Deliveries<const TOKENS: bool> {
 
 impl<const TOKENS: bool> Deliveries<TOKENS> {
     pub(super) fn new(
-        failures: &Arc<Mutex<Failures>>,
+        first_failure: &FirstFailure,
         properties: &Properties,
         is_idempotent: bool,
         activity: Option<Arc<Activity>>,
     ) -> Self {
         Self {
-            failures: Arc::clone(failures),
+            first_failure: Arc::clone(first_failure),
             properties: properties.clone(),
             is_idempotent,
             is_denied: AtomicBool::new(false),
@@ -231,7 +231,7 @@ impl<const TOKENS: bool> ProducerContext for Deliveries<TOKENS> {
             (Some(on_delivery), Some(refusal)) => on_delivery(Err(refusal)),
             (None, None) => {}
             (None, Some(refusal)) => {
-                self.failures.lock().record(delivery.sender, || refusal.error.to_string());
+                self.first_failure.lock().get_or_insert_with(|| refusal.error.to_string());
             }
         }
     }

@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
-use std::time::Instant;
 
 use keylane_source::SourceError;
 use parking_lot::{Condvar, Mutex};
@@ -33,11 +32,14 @@ impl Receipt {
         (Arc::clone(&receipt), Reporter { receipt, result: None })
     }
 
-    /// Returns the result, or `None` if there is none by the deadline.
-    pub(super) fn wait_until(&self, deadline: Instant) -> Option<Delivered> {
+    pub(super) fn wait(&self) -> Delivered {
         let mut state = self.state.lock();
-        self.completed.wait_while_until(&mut state, |state| state.result.is_none(), deadline);
-        state.result.take()
+        loop {
+            if let Some(result) = state.result.take() {
+                return result;
+            }
+            self.completed.wait(&mut state);
+        }
     }
 
     pub(super) fn poll(&self, context: &Context<'_>) -> Poll<Delivered> {

@@ -58,6 +58,15 @@ impl<'a> Record<'a> {
         self.partition = Some(partition);
         self
     }
+
+    /// Returns the message's approximate size in a request, without compression.
+    pub(super) fn size(&self) -> usize {
+        const FRAMING: usize = 16;
+        let headers = self.headers.into_iter().flat_map(Headers::iter);
+        let headers = headers.map(|(name, value)| name.len() + value.map_or(0, <[u8]>::len));
+        let data = [self.key, self.payload].into_iter().flatten().map(<[u8]>::len);
+        FRAMING + data.chain(headers).sum::<usize>()
+    }
 }
 
 pub(super) fn raw_record(record: Record<'_>, delivery: Box<Delivery>) -> Raw<'_> {

@@ -19,8 +19,7 @@ enum Purpose {
     Batches,
     /// One message at a time, with the user's compression.
     Single,
-    /// One message that was too large without compression. The topic's limit applies after
-    /// compression, so the original producer may have compressed it.
+    /// One message that was too large without compression.
     Compressed,
 }
 
@@ -32,7 +31,9 @@ pub(super) struct Publisher {
 
 impl Publisher {
     pub(super) fn new(builder: KafkaProducerBuilder) -> Self {
+        // `send` limits the wait for each report instead, so a long queue of messages may drain slowly.
         let builder = builder
+            .set_default("message.timeout.ms", "300000")
             .set("enable.idempotence", "true")
             .set("acks", "all")
             .set("retries", "2147483647")
@@ -73,10 +74,7 @@ impl Publisher {
                 .set("enable.gapless.guarantee", "true")
                 .set("batch.size", BATCH_BYTES.to_string()),
             Purpose::Single => builder.replace("linger.ms", "0"),
-            Purpose::Compressed => builder
-                .replace("linger.ms", "0")
-                .replace("compression.type", "zstd")
-                .replace("compression.level", "12"),
+            Purpose::Compressed => builder.compressing(),
         };
         builder.build().map_err(fatal)
     }

@@ -183,7 +183,7 @@ fn a_stale_generation_is_not_blamed_on_an_output() {
         let producer = writer.config.clone().build().unwrap();
         let too_large = RDKafkaRespErr::RD_KAFKA_RESP_ERR_MSG_SIZE_TOO_LARGE;
         setup.cluster().request_errors(Produce, &[too_large]);
-        producer.send(Record::to("t")).unwrap();
+        producer.send_in_transaction(Record::to("t")).unwrap();
         let start = Instant::now();
         while !producer.has_failure() {
             assert!(start.elapsed() < TIMEOUT, "the output did not fail");

@@ -273,20 +273,23 @@ impl Case {
         };
         // Repeats too rarely for a batch or a buffer to compress.
         let noise = Vec::from_iter((0..500_000).flat_map(|n| draw(n).to_le_bytes()));
-        for (n, noise) in (0..self.messages).zip(noise.chunks(4_000).cycle()) {
-            let mut payload = format!("{n} ").into_bytes();
-            if self.is_random {
-                payload.extend(noise);
-            } else {
-                payload.extend(padding.as_bytes());
-                (0..10).for_each(|_| payload.extend(format!("{:016x}", draw(n)).as_bytes()));
+        let sent = producer.send_all(|bulk| {
+            for (n, noise) in (0..self.messages).zip(noise.chunks(4_000).cycle()) {
+                let mut payload = format!("{n} ").into_bytes();
+                if self.is_random {
+                    payload.extend(noise);
+                } else {
+                    payload.extend(padding.as_bytes());
+                    (0..10).for_each(|_| payload.extend(format!("{:016x}", draw(n)).as_bytes()));
+                }
+                let partition = self.partition_of(n);
+                let key = format!("{partition}-{}", n % self.keys_per_partition);
+                let record = Record::to(topic).partition(u32::try_from(partition).unwrap());
+                bulk.push(record.key(key.as_bytes()).payload(&payload))?;
             }
-            let partition = self.partition_of(n);
-            let key = format!("{partition}-{}", n % self.keys_per_partition);
-            let record = Record::to(topic).partition(u32::try_from(partition).unwrap());
-            producer.send(record.key(key.as_bytes()).payload(&payload)).unwrap();
-        }
-        producer.flush(TIMEOUT).unwrap();
+            Ok(())
+        });
+        sent.unwrap();
     }
 
     /// Handles the whole backlog, while live messages arrive on the last partition.

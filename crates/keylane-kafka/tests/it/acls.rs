@@ -96,7 +96,6 @@ fn a_new_group_reads_from_each_start_position() {
             let record = Record::to(&user.topic).partition(0).payload(payload);
             producer.send(record.timestamp_ms(timestamp)).unwrap();
         }
-        producer.flush(STOP).unwrap();
         let (consumer, payloads) = start(source(user, protocol), from);
         wait_for("the start is stored", || {
             consumer.metrics().queues.iter().filter(|it| it.committed.is_some()).count() == 2
@@ -239,7 +238,6 @@ fn a_redrive_needs_read_on_the_letters_and_write_on_their_origin() {
         };
         let headers = origin.into_iter().map(header).collect();
         producer.send(Record::to(&user.sink).payload(b"x").headers(&headers)).unwrap();
-        producer.flush(STOP).unwrap();
         if may_describe == Some(true) {
             user.allow(Describe, Topic, &user.sink);
             user.allow(Describe, Topic, &user.topic);

@@ -12,7 +12,7 @@ use keylane_source::{QueueId, ResetCause, SeekTo, Source};
 use crate::engine::until;
 use crate::member::{Member, commit, position};
 use crate::observed::{wait_for, wait_for_problem};
-use crate::real_broker::{Broker, restart};
+use crate::real_broker::{Broker, block_on, restart};
 
 #[test]
 fn nothing_is_lost_when_the_broker_is_killed_and_comes_back() {
@@ -25,7 +25,8 @@ fn nothing_is_lost_when_the_broker_is_killed_and_comes_back() {
     let Some(restart) = restart() else { return };
     let Some(broker) = Broker::with_topic("restart", 4, &[]) else { return };
     let (sent, until) = (6_000_u64, Duration::from_secs(300));
-    let producer = broker.producer();
+    let producer = broker.patient_producer();
+    let mut sends = Vec::new();
     let mut member = Member::joined(broker.source().set("session.timeout.ms", "6000"), 4);
     let restarting = std::thread::spawn(move || {
         std::thread::sleep(Duration::from_secs(1));
@@ -37,7 +38,7 @@ fn nothing_is_lost_when_the_broker_is_killed_and_comes_back() {
         while next < sent && u128::from(next) < start.elapsed().as_millis() {
             let payload = next.to_string();
             let record = Record::to(&broker.topic).key(payload.as_bytes());
-            producer.send(record.payload(payload.as_bytes())).unwrap();
+            sends.push(producer.send_async(record.payload(payload.as_bytes())));
             next += 1;
         }
         member.poll(Duration::from_millis(5));
@@ -56,7 +57,9 @@ fn nothing_is_lost_when_the_broker_is_killed_and_comes_back() {
         assert!(start.elapsed() < until, "{} of {sent}, {errors:?}", seen.len());
     }
     restarting.join().unwrap();
-    producer.flush(Duration::from_secs(30)).unwrap();
+    for send in sends {
+        block_on(send).unwrap();
+    }
     // Commits work again, and a restart finds them.
     let ends: Vec<_> = member.positions.iter().map(|(queue, at)| (*queue, *at)).collect();
     for (queue, end) in &ends {

@@ -1,7 +1,5 @@
 //! A mock cluster for one test.
 
-use std::time::Duration;
-
 use keylane_kafka::{KafkaProducer, KafkaSource, KafkaSourceBuilder, Record};
 use rdkafka::ClientConfig;
 use rdkafka::mocking::{MockCluster, MockCoordinator};
@@ -109,11 +107,14 @@ impl Cluster {
     /// Writes messages with the payloads `first..end` to a partition of `t`, and waits for them.
     pub(crate) fn fill(&self, partition: u32, payloads: std::ops::Range<u64>) {
         let producer = self.producer();
-        for n in payloads {
-            let payload = n.to_string();
-            let record = Record::to("t").partition(partition).payload(payload.as_bytes());
-            producer.send(record).unwrap();
-        }
-        producer.flush(Duration::from_secs(10)).unwrap();
+        let sent = producer.send_all(|bulk| {
+            for n in payloads {
+                let payload = n.to_string();
+                let record = Record::to("t").partition(partition).payload(payload.as_bytes());
+                bulk.push(record)?;
+            }
+            Ok(())
+        });
+        sent.unwrap();
     }
 }

@@ -126,7 +126,6 @@ impl Fixture for Kafka {
             sent = sent.timestamp_ms(timestamp_ms);
         }
         self.producer.send(sent).unwrap();
-        self.producer.flush(Self::patience()).unwrap();
         Offset::from_i64(self.end(queue) - 1).unwrap()
     }
 

@@ -227,10 +227,13 @@ fn a_key_goes_to_the_partition_that_java_picks() {
     let cluster = Cluster::new(7);
     let producer = cluster.producer();
     let keys: Vec<_> = (0..200).map(|n| format!("key-{n}")).chain([String::new()]).collect();
-    for key in &keys {
-        producer.send(Record::to("t").key(key.as_bytes())).unwrap();
-    }
-    producer.flush(Duration::from_secs(10)).unwrap();
+    let sent = producer.send_all(|bulk| {
+        for key in &keys {
+            bulk.push(Record::to("t").key(key.as_bytes()))?;
+        }
+        Ok(())
+    });
+    sent.unwrap();
     let mut member = Member::joined(cluster.source(), 7);
     member.until("all are there", |m| m.count() == keys.len());
     let mut seen = 0;

@@ -22,12 +22,14 @@
 //! A run ends when the broker reports that the group has committed every partition to its end. The
 //! members then stop, and the checkers must find no violation.
 
+use std::collections::VecDeque;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use keylane::{Consumer, Outcome, listen};
 use keylane_kafka::{KafkaProducer, KafkaSourceBuilder, Record};
-use keylane_source::{Message, Offset, QueueId};
+use keylane_source::{Message, Offset, QueueId, SourceError};
 use keylane_testkit::guarantee::{self, Scope};
 use keylane_testkit::recorder::{Recorded, Recorder};
 use keylane_testkit::wait;
@@ -35,7 +37,7 @@ use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::error::KafkaResult;
 use rdkafka::{ClientConfig, TopicPartitionList};
 
-use crate::real_broker::{Broker, LOOKS_SOON};
+use crate::real_broker::{Broker, LOOKS_SOON, block_on};
 
 mod backfill;
 mod crashes;
@@ -150,6 +152,8 @@ fn start(source: KafkaSourceBuilder, recorder: &Recorder, work: Duration) -> Con
 /// other producer, so offsets are known in advance.
 struct Filler {
     producer: KafkaProducer,
+    /// The sends whose results have not been checked, oldest first.
+    sends: VecDeque<Pin<Box<dyn Future<Output = Result<(), SourceError>> + Send>>>,
     topic: String,
     recorder: Recorder,
     ends: Vec<u64>,
@@ -161,7 +165,8 @@ struct Filler {
 impl Filler {
     fn new(stage: &Stage, partitions: u32, keys: u64) -> Self {
         Self {
-            producer: stage.broker.producer(),
+            producer: stage.broker.patient_producer(),
+            sends: VecDeque::new(),
             topic: stage.broker.topic.clone(),
             recorder: stage.recorder.clone(),
             ends: vec![0; partitions as usize],
@@ -182,8 +187,9 @@ impl Filler {
         let (key, payload) = (format!("key-{key}"), format!("{:0100}", self.sent));
         let record = Record::to(&self.topic).partition(partition);
         let record = record.key(key.as_bytes()).payload(payload.as_bytes());
-        // Retry, because the producer's queue eventually fills while the broker is down.
-        until("the message is taken", || self.producer.send(record).map_err(|e| e.to_string()));
+        self.sends.push_back(Box::pin(self.producer.send_async(record)));
+        // librdkafka's queue holds 100,000 messages.
+        self.wait_for_sends(90_000);
         self.sent += 1;
     }
 
@@ -200,11 +206,17 @@ impl Filler {
         self.flush();
     }
 
-    fn flush(&self) {
-        // After a broker restart, a stored message may be unconfirmed. The verdicts count them all.
-        if let Err(error) = self.producer.flush(PATIENCE) {
-            assert!(error.to_string().ends_with("did not confirm it"), "{error}");
-            println!("{error}");
+    fn flush(&mut self) {
+        self.wait_for_sends(0);
+    }
+
+    fn wait_for_sends(&mut self, except_last: usize) {
+        for send in self.sends.drain(..self.sends.len().saturating_sub(except_last)) {
+            // After a broker restart, a stored message may be unconfirmed. The verdicts count them all.
+            if let Err(error) = block_on(send) {
+                assert!(error.to_string().ends_with("did not confirm it"), "{error}");
+                println!("{error}");
+            }
         }
     }
 }

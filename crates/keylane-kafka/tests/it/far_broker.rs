@@ -18,11 +18,14 @@ fn consume(group: &str, batch: u32, work: Duration) -> (Consumer, Cluster) {
     let cluster = Cluster::new(1);
     let producer = KafkaProducer::builder(cluster.servers()).set("linger.ms", "1000");
     let producer = producer.set("batch.num.messages", batch.to_string()).build().unwrap();
-    for number in 0..200 * batch {
-        let key = (number % 50).to_string();
-        producer.send(Record::to("t").key(key.as_bytes()).payload(&[0; 1_000])).unwrap();
-    }
-    producer.flush(TIMEOUT).unwrap();
+    let sent = producer.send_all(|bulk| {
+        for number in 0..200 * batch {
+            let key = (number % 50).to_string();
+            bulk.push(Record::to("t").key(key.as_bytes()).payload(&[0; 1_000]))?;
+        }
+        Ok(())
+    });
+    sent.unwrap();
     cluster.mock().broker_round_trip_time(1, ROUND_TRIP).unwrap();
     let source = KafkaSource::builder(cluster.servers(), group).assign([("t", 0)]);
     let source = source.set("max.partition.fetch.bytes", "20000").build().unwrap();

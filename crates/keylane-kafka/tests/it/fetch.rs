@@ -17,15 +17,18 @@ fn key_payload_headers_and_timestamp_come_back_as_they_were_sent() {
     let headers: Headers = [("a", Some("1")), ("a", Some("")), ("b", None)].into_iter().collect();
     let large = vec![b'x'; 100_000];
     let producer = cluster.producer();
-    for record in [
-        Record::to("t").key(b"k").payload(b"v").headers(&headers).timestamp_ms(1_234_567),
-        Record::to("t").key(b"").payload(b""),
-        Record::to("t"),
-        Record::to("t").key(b"large").payload(&large),
-    ] {
-        producer.send(record).unwrap();
-    }
-    producer.flush(Duration::from_secs(10)).unwrap();
+    let sent = producer.send_all(|bulk| {
+        for record in [
+            Record::to("t").key(b"k").payload(b"v").headers(&headers).timestamp_ms(1_234_567),
+            Record::to("t").key(b"").payload(b""),
+            Record::to("t"),
+            Record::to("t").key(b"large").payload(&large),
+        ] {
+            bulk.push(record)?;
+        }
+        Ok(())
+    });
+    sent.unwrap();
 
     let mut member = Member::joined(cluster.source(), 1);
     member.until("all four are there", |m| m.count() == 4);
@@ -51,7 +54,6 @@ fn headers_are_left_out_where_nobody_wants_them() {
     let headers: Headers = [("a", Some("1"))].into_iter().collect();
     let producer = cluster.producer();
     producer.send(Record::to("t").key(b"k").payload(b"v").headers(&headers)).unwrap();
-    producer.flush(Duration::from_secs(10)).unwrap();
 
     for (read, expected) in [(true, 1), (false, 0)] {
         let mut member = Member::joined(cluster.source().headers(read), 1);
@@ -69,7 +71,6 @@ fn a_large_payload_owns_its_memory_and_outlives_the_source() {
     let producer = cluster.producer();
     let large = vec![7; 50_000];
     producer.send(Record::to("t").payload(&large)).unwrap();
-    producer.flush(Duration::from_secs(10)).unwrap();
     let mut member = Member::joined(cluster.source(), 1);
     member.until("the message is there", |m| m.count() == 1);
     let kept = member.messages.remove(&queue(0)).unwrap();
@@ -87,10 +88,13 @@ fn a_payload_is_shared_until_a_message_is_detached_from_its_fetch() {
     let cluster = Cluster::new(1);
     let producer = cluster.producer();
     let (small, large) = (vec![1; 100], vec![2; 50_000]);
-    for payload in [&small, &large] {
-        producer.send(Record::to("t").key(b"k").payload(payload)).unwrap();
-    }
-    producer.flush(Duration::from_secs(10)).unwrap();
+    let sent = producer.send_all(|bulk| {
+        for payload in [&small, &large] {
+            bulk.push(Record::to("t").key(b"k").payload(payload))?;
+        }
+        Ok(())
+    });
+    sent.unwrap();
     let mut member = Member::joined(cluster.source(), 1);
     member.until("both are there", |m| m.count() == 2);
     let all = member.messages.remove(&queue(0)).unwrap();
@@ -319,10 +323,13 @@ fn a_catch_up_loses_and_repeats_nothing_across_leader_changes_seeks_and_errors()
     let cluster = Cluster::with_brokers(3);
     let producer = KafkaProducer::builder(cluster.servers()).set("batch.size", "100000");
     let producer = producer.set("compression.type", "lz4").build().unwrap();
-    for partition in (0..3).flat_map(|partition| [partition; 1_500]) {
-        producer.send(Record::to("t").partition(partition).payload(&[7; 10_000])).unwrap();
-    }
-    producer.flush(Duration::from_secs(60)).unwrap();
+    let sent = producer.send_all(|bulk| {
+        for partition in (0..3).flat_map(|partition| [partition; 1_500]) {
+            bulk.push(Record::to("t").partition(partition).payload(&[7; 10_000]))?;
+        }
+        Ok(())
+    });
+    sent.unwrap();
     let mut member = Member::new(cluster.assigned(3).set("queued.max.messages.kbytes", "2048"));
     member.limits = FetchLimits { messages: 5, ..member.limits };
     let read_to = |member: &mut Member, count: usize| {

@@ -37,10 +37,13 @@ fn an_output_to_a_missing_topic_blocks_only_its_key_until_the_topic_exists() {
     cluster.mock().create_topic("missing", 1, 1).unwrap();
     set_error(RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNKNOWN_TOPIC_OR_PART);
     let producer = cluster.producer();
-    for (partition, key) in [(0, "missing"), (0, "out"), (0, "out"), (1, "out")] {
-        producer.send(Record::to("t").partition(partition).key(key.as_bytes())).unwrap();
-    }
-    producer.flush(Duration::from_secs(60)).unwrap();
+    let sent = producer.send_all(|bulk| {
+        for (partition, key) in [(0, "missing"), (0, "out"), (0, "out"), (1, "out")] {
+            bulk.push(Record::to("t").partition(partition).key(key.as_bytes()))?;
+        }
+        Ok(())
+    });
+    sent.unwrap();
     let source = cluster.assigned(2).outputs(KafkaProducer::builder(cluster.servers()), "id");
     let (observer, events) = events();
     let backoff = Duration::from_millis(200);

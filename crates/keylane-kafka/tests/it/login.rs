@@ -58,7 +58,6 @@ impl Stage {
 /// Checks that one message passes from the producer to the source.
 fn gets_in(stage: &Stage, producer: &KafkaProducer, source: KafkaSourceBuilder) {
     producer.send(Record::to(&stage.broker.topic).payload(b"hello")).unwrap();
-    producer.flush(Duration::from_secs(30)).unwrap();
     let mut member = Member::joined(source, 1);
     member.until("it is read", |m| m.count() == 1);
     assert!(matches!(member.source.status(), SourceStatus::Working));
@@ -101,7 +100,6 @@ fn a_user_with_a_password() {
         let producer = stage.producer(&settings(PASSWORD)).build().unwrap();
         let group = format!("{}-{mechanism}", stage.broker.topic);
         producer.send(Record::to(&stage.broker.topic)).unwrap();
-        producer.flush(Duration::from_secs(30)).unwrap();
         let source = KafkaSource::builder(&stage.servers, group).subscribe([&stage.broker.topic]);
         let source = source.set("ssl.ca.location", &stage.certificate);
         let source =

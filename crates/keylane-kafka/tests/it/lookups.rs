@@ -1,7 +1,5 @@
 //! Offset lookups while brokers fail: a failed lookup is retried and never becomes a position.
 
-use std::time::Duration;
-
 use keylane_source::{Committed, SeekTo, Source};
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 
@@ -51,10 +49,13 @@ fn a_source_that_starts_before_its_broker_survives_the_lookup_timeout() {
 fn many_partitions_out_of_range_are_each_reset_and_read_once() {
     let cluster = Cluster::new(64);
     let producer = cluster.producer();
-    for partition in 0..64 {
-        producer.send(keylane_kafka::Record::to("t").partition(partition)).unwrap();
-    }
-    producer.flush(Duration::from_secs(60)).unwrap();
+    let sent = producer.send_all(|bulk| {
+        for partition in 0..64 {
+            bulk.push(keylane_kafka::Record::to("t").partition(partition))?;
+        }
+        Ok(())
+    });
+    sent.unwrap();
     let mut member = Member::new(cluster.source().set("session.timeout.ms", "30000"));
     member.starts = false;
     member.until("they are assigned", |m| m.owned.len() == 64);

@@ -40,13 +40,16 @@ fn paused_partitions_fetch_no_more_the_more_there_are() {
         return;
     };
     let producer = broker.producer();
-    for partition in 0..PARTITIONS {
-        for _ in 0..MESSAGES {
-            let record = Record::to(&broker.topic).partition(partition).payload(&[7; 100]);
-            producer.send(record).unwrap();
+    let sent = producer.send_all(|bulk| {
+        for partition in 0..PARTITIONS {
+            for _ in 0..MESSAGES {
+                let record = Record::to(&broker.topic).partition(partition).payload(&[7; 100]);
+                bulk.push(record)?;
+            }
         }
-    }
-    producer.flush(Duration::from_secs(60)).unwrap();
+        Ok(())
+    });
+    sent.unwrap();
     let child = Command::new(std::env::current_exe().unwrap())
         .args(["memory::a_reader_that_is_full", "--exact", "--nocapture"])
         .env(CHILD, &broker.topic)
@@ -89,11 +92,14 @@ fn a_compressed_backlog_is_read_whole_in_bounded_memory() {
     let Some(broker) = Broker::with_topic("compressed", 16, &[]) else { return };
     let producer = KafkaProducer::builder(&broker.servers).set("compression.type", "lz4");
     let producer = producer.set("linger.ms", "200").build().unwrap();
-    for n in 0..16 * COMPRESSED {
-        let record = Record::to(&broker.topic).partition(n / COMPRESSED);
-        producer.send(record.payload(&[7; 12_000])).unwrap();
-    }
-    producer.flush(Duration::from_secs(60)).unwrap();
+    let sent = producer.send_all(|bulk| {
+        for n in 0..16 * COMPRESSED {
+            let record = Record::to(&broker.topic).partition(n / COMPRESSED);
+            bulk.push(record.payload(&[7; 12_000]))?;
+        }
+        Ok(())
+    });
+    sent.unwrap();
     let child = Command::new(std::env::current_exe().unwrap())
         .args(["memory::a_consumer_that_starts_late", "--exact", "--nocapture"])
         .env(FETCHER, &broker.topic)
@@ -162,16 +168,18 @@ fn the_backlog_of_an_outage_is_read_in_bounded_memory() {
         let signal =
             |name: &str| Command::new("kill").args([name, &child.to_string()]).status().unwrap();
         assert!(signal("-STOP").success());
-        let sent = (0..BURST).try_for_each(|n| {
-            // It compresses about 50 times, which a service's budgets allow for.
-            let noise = (0..14).flat_map(|_| RandomState::new().hash_one(n).to_le_bytes());
-            let payload = [&Vec::from_iter(noise)[..], &[7; 5_888]].concat();
-            let record = Record::to(&broker.topic).partition(u32::try_from(n / 1_000).unwrap());
-            producer.send(record.payload(&payload))
+        let sent = producer.send_all(|bulk| {
+            for n in 0..BURST {
+                // It compresses about 50 times, which a service's budgets allow for.
+                let noise = (0..14).flat_map(|_| RandomState::new().hash_one(n).to_le_bytes());
+                let payload = [&Vec::from_iter(noise)[..], &[7; 5_888]].concat();
+                let record = Record::to(&broker.topic).partition(u32::try_from(n / 1_000).unwrap());
+                bulk.push(record.payload(&payload))?;
+            }
+            Ok(())
         });
-        let flushed = producer.flush(LONG);
         assert!(signal("-CONT").success());
-        sent.and(flushed).unwrap();
+        sent.unwrap();
     });
 }
 

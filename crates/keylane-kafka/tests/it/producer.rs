@@ -1,8 +1,6 @@
 //! Concurrent callers share one producer, and each learns of its own failures.
 
 use std::collections::BTreeSet;
-use std::thread;
-use std::time::Duration;
 
 use keylane::{Consumer, ConsumerBuilder, Message, listen};
 use keylane_kafka::{KafkaProducer, KafkaSource, Record};
@@ -11,7 +9,6 @@ use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 use crate::cluster::Cluster;
 use crate::member::{Member, queue};
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 const REFUSED: RDKafkaRespErr = RDKafkaRespErr::RD_KAFKA_RESP_ERR_MSG_SIZE_TOO_LARGE;
 const INPUTS: u64 = 200;
 
@@ -19,39 +16,18 @@ fn record() -> Record<'static> {
     Record::to("t").payload(b"x")
 }
 
-#[test]
-fn a_flush_reports_its_threads_failure_after_another_thread_has_flushed() {
-    let cluster = Cluster::new(1);
-    let producer = cluster.producer();
-    cluster.fail(RDKafkaApiKey::Produce, &[REFUSED]);
-    producer.send(record()).unwrap();
-    let flush_elsewhere = || thread::scope(|scope| scope.spawn(|| producer.flush(TIMEOUT)).join());
-    assert!(flush_elsewhere().unwrap().is_err(), "the first flush reports every failure");
-    assert!(flush_elsewhere().unwrap().is_ok(), "an unrelated thread is not told again");
-    let error = producer.flush(TIMEOUT).unwrap_err().to_string();
-    assert!(error.starts_with("1 messages were not stored"), "{error}");
-    producer.flush(TIMEOUT).unwrap();
-}
-
-#[test]
-fn a_flush_reports_the_failures_of_other_threads_once() {
-    let cluster = Cluster::new(1);
-    let producer = cluster.producer();
-    cluster.fail(RDKafkaApiKey::Produce, &[REFUSED]);
-    thread::scope(|scope| scope.spawn(|| producer.send(record())).join()).unwrap().unwrap();
-    assert!(producer.flush(TIMEOUT).is_err());
-    producer.flush(TIMEOUT).unwrap();
-}
-
 /// Runs a consumer that sends one follow-up per input, while the broker refuses every third of its
 /// first requests. Every follow-up must be stored once the inputs are committed.
 fn no_follow_up_is_lost(start: impl FnOnce(ConsumerBuilder<KafkaSource>, &Cluster) -> Consumer) {
     let inputs = Cluster::new(1);
     let producer = inputs.producer();
-    for number in (0..INPUTS).map(|number| number.to_string()) {
-        producer.send(Record::to("t").key(number.as_bytes())).unwrap();
-    }
-    producer.flush(TIMEOUT).unwrap();
+    let sent = producer.send_all(|bulk| {
+        for number in (0..INPUTS).map(|number| number.to_string()) {
+            bulk.push(Record::to("t").key(number.as_bytes()))?;
+        }
+        Ok(())
+    });
+    sent.unwrap();
     let outputs = Cluster::new(1);
     let accepted = RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR;
     outputs.fail(RDKafkaApiKey::Produce, &[REFUSED, accepted, accepted].repeat(3));
@@ -63,7 +39,6 @@ fn no_follow_up_is_lost(start: impl FnOnce(ConsumerBuilder<KafkaSource>, &Cluste
 
     let end = outputs.producer();
     end.send(Record::to("t").key(b"end")).unwrap();
-    end.flush(TIMEOUT).unwrap();
     let keys = |member: &Member| -> BTreeSet<Vec<u8>> {
         let messages = member.messages.get(&queue(0)).into_iter().flatten();
         messages.map(|message| message.key().unwrap().to_vec()).collect()
@@ -78,22 +53,20 @@ fn follow_up(input: &Message) -> Record<'_> {
 }
 
 #[test]
-fn calls_that_send_and_flush_lose_no_follow_up() {
+fn calls_that_send_lose_no_follow_up() {
     no_follow_up_is_lost(|builder, outputs| {
         let producer = outputs.producer();
-        let listener = listen::handler(move |input: &Message| {
-            producer.send(follow_up(input))?;
-            producer.flush(TIMEOUT)
-        });
-        builder.start(listener).unwrap()
+        let send = move |input: &Message| producer.send(follow_up(input));
+        builder.start(listen::handler(send)).unwrap()
     });
 }
 
 #[test]
-fn calls_that_send_and_wait_lose_no_follow_up() {
+fn calls_that_send_all_lose_no_follow_up() {
     no_follow_up_is_lost(|builder, outputs| {
         let producer = outputs.producer();
-        let send = move |input: &Message| producer.send_and_wait(follow_up(input), TIMEOUT);
+        let send =
+            move |input: &Message| producer.send_all(|bulk| Ok(bulk.push(follow_up(input))?));
         builder.start(listen::handler(send)).unwrap()
     });
 }
@@ -109,23 +82,57 @@ fn async_calls_lose_no_follow_up() {
 }
 
 #[test]
-fn a_send_with_its_own_result_leaves_no_failure_for_a_flush() {
+fn a_bulk_ends_at_its_first_failure_even_if_the_error_is_ignored() {
     let cluster = Cluster::new(1);
     let producer = cluster.producer();
     cluster.fail(RDKafkaApiKey::Produce, &[REFUSED]);
-    assert!(producer.send_and_wait(record(), TIMEOUT).unwrap_err().is_fatal());
-    producer.flush(TIMEOUT).unwrap();
-    producer.clone().send_and_wait(record(), Duration::MAX).unwrap();
+    let sent = producer.send_all(|bulk| {
+        while bulk.push(record()).is_ok() {}
+        Ok(())
+    });
+    assert!(sent.unwrap_err().is_fatal());
+    producer.send(record()).unwrap();
+}
+
+#[test]
+fn a_bulk_waits_for_its_messages_before_it_returns_the_callers_error() {
+    let cluster = Cluster::new(1);
+    let producer = KafkaProducer::builder(cluster.servers()).set("linger.ms", "500");
+    let sent = producer.build().unwrap().send_all(|bulk| {
+        bulk.push(record())?;
+        Err("no more input".into())
+    });
+    assert_eq!(sent.unwrap_err().to_string(), "prepare messages to send: no more input");
+    Member::new(cluster.assigned(1)).until("it is stored", |member| member.count() == 1);
+}
+
+#[test]
+fn a_linger_above_the_default_timeout_builds_a_producer() {
+    let cluster = Cluster::new(1);
+    let builder = KafkaProducer::builder(cluster.servers()).set("linger.ms", "20000");
+    builder.set("batch.num.messages", "1").build().unwrap().send(record()).unwrap();
+}
+
+#[test]
+fn a_send_to_a_missing_topic_fails_with_that_reason() {
+    let cluster = Cluster::new(1);
+    let missing = RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNKNOWN_TOPIC_OR_PART;
+    cluster.mock().topic_error("t", missing).unwrap();
+    let error = cluster.producer().send(record()).unwrap_err();
+    assert!(error.to_string().contains("Unknown topic"), "{error}");
 }
 
 #[test]
 fn a_send_ends_at_its_timeout_and_an_async_one_does_not_wait_for_room() {
     let cluster = Cluster::new(1);
     cluster.mock().broker_down(1).unwrap();
-    let builder = KafkaProducer::builder(cluster.servers());
-    let producer = builder.set("queue.buffering.max.messages", "1").build().unwrap();
-    let error = producer.send_and_wait(record(), Duration::from_millis(50)).unwrap_err();
-    assert_eq!(error.to_string(), "send to t: not confirmed within 50ms");
+    let builder =
+        KafkaProducer::builder(cluster.servers()).set("queue.buffering.max.messages", "1");
+    let producer = builder.clone().set("delivery.timeout.ms", "50").build().unwrap();
+    let error = producer.send(record()).unwrap_err();
+    assert!(error.is_retryable() && error.to_string().contains("timed out"), "{error}");
+    let producer = builder.build().unwrap();
+    let _queued = producer.send_async(record());
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let error = runtime.block_on(producer.send_async(record())).unwrap_err();
     assert!(error.is_retryable() && error.to_string().contains("QueueFull"), "{error}");
@@ -144,12 +151,11 @@ fn all_clones_recover_from_a_fatal_error() {
     let cluster = Cluster::new(1);
     let producer = cluster.producer();
     let clone = producer.clone();
-    producer.send_and_wait(record(), TIMEOUT).unwrap();
+    producer.send(record()).unwrap();
     let lost_tail = RDKafkaRespErr::RD_KAFKA_RESP_ERR_OUT_OF_ORDER_SEQUENCE_NUMBER;
     cluster.fail(RDKafkaApiKey::Produce, &[lost_tail]);
-    producer.send_and_wait(record(), TIMEOUT).unwrap_err();
-    let retry = || producer.send_and_wait(record(), TIMEOUT).map_err(|error| error.to_string());
+    producer.send(record()).unwrap_err();
+    let retry = || producer.send(record()).map_err(|error| error.to_string());
     crate::engine::until("a retry is stored", retry);
     clone.send(record()).unwrap();
-    clone.flush(TIMEOUT).unwrap();
 }

@@ -115,6 +115,12 @@ impl Broker {
         KafkaProducer::builder(&self.servers).set(property, value).build().unwrap()
     }
 
+    /// A producer whose messages outlast a restart of the broker.
+    pub(crate) fn patient_producer(&self) -> KafkaProducer {
+        let builder = KafkaProducer::builder(&self.servers).set(LOOKS_SOON.0, LOOKS_SOON.1);
+        builder.set("message.timeout.ms", "150000").build().unwrap()
+    }
+
     /// Removes every message below this offset.
     pub(crate) fn delete_before(&self, partition: u32, offset: i64) {
         let mut before = TopicPartitionList::new();
@@ -146,12 +152,16 @@ impl Broker {
 
     pub(crate) fn fill(&self, partition: u32, payloads: std::ops::Range<u64>) {
         let producer = self.producer();
-        for n in payloads {
-            let payload = n.to_string();
-            let record = Record::to(&self.topic).partition(partition).payload(payload.as_bytes());
-            producer.send(record).unwrap();
-        }
-        producer.flush(LONG).unwrap();
+        let sent = producer.send_all(|bulk| {
+            for n in payloads {
+                let payload = n.to_string();
+                let record =
+                    Record::to(&self.topic).partition(partition).payload(payload.as_bytes());
+                bulk.push(record)?;
+            }
+            Ok(())
+        });
+        sent.unwrap();
     }
 }
 
@@ -243,7 +253,6 @@ fn holes_of_compaction_are_passed() {
         producer
             .send(Record::to(&broker.topic).key(key.as_bytes()).payload(payload.as_bytes()))
             .unwrap();
-        producer.flush(LONG).unwrap();
     };
     for n in 0..20 {
         send(&format!("k{}", n % 2), &n.to_string());
@@ -273,10 +282,13 @@ fn a_queue_starts_at_a_timestamp() {
     let Some(broker) = Broker::with_topic("timestamps", 1, &[]) else { return };
     let producer = broker.producer();
     let base: i64 = 1_700_000_000_000;
-    for n in 0..10 {
-        producer.send(Record::to(&broker.topic).timestamp_ms(base + n * 1_000)).unwrap();
-    }
-    producer.flush(LONG).unwrap();
+    let sent = producer.send_all(|bulk| {
+        for n in 0..10 {
+            bulk.push(Record::to(&broker.topic).timestamp_ms(base + n * 1_000))?;
+        }
+        Ok(())
+    });
+    sent.unwrap();
     let queue = broker.queue(0);
     let mut member = Member::new(broker.source());
     member.starts = false;
@@ -366,12 +378,13 @@ fn records_that_are_deleted_during_a_catch_up_are_reported_once() {
     let Some(broker) = Broker::with_topic("trimmed", 3, &[]) else { return };
     let producer = KafkaProducer::builder(&broker.servers).set("compression.type", "lz4");
     let producer = producer.build().unwrap();
-    for partition in (0..3).flat_map(|partition| [partition; 2_000]) {
-        producer
-            .send(Record::to(&broker.topic).partition(partition).payload(&[7; 10_000]))
-            .unwrap();
-    }
-    producer.flush(LONG).unwrap();
+    let sent = producer.send_all(|bulk| {
+        for partition in (0..3).flat_map(|partition| [partition; 2_000]) {
+            bulk.push(Record::to(&broker.topic).partition(partition).payload(&[7; 10_000]))?;
+        }
+        Ok(())
+    });
+    sent.unwrap();
     let source = broker.source().set("queued.max.messages.kbytes", "2048");
     let mut member = Member::new(source.set("max.partition.fetch.bytes", "8000"));
     member.limits.messages = 1;
@@ -427,7 +440,6 @@ fn a_pattern_takes_every_topic_that_matches_also_one_that_is_made_later() {
             let topic = format!("{}{name}", broker.topic);
             producer.send(Record::to(&topic).partition(0).payload(b"x")).unwrap();
         }
-        producer.flush(LONG).unwrap();
         member.until("both are read", |m| m.count() == 2);
         assert_eq!(member.offsets(later), [0]);
         assert_eq!(member.offsets(broker.queue(0)), [0]);

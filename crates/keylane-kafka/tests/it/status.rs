@@ -174,8 +174,7 @@ fn a_batch_that_expands_beyond_the_receive_limit_names_that_property() {
     let cluster = Cluster::new(1);
     let producer = KafkaProducer::builder(cluster.servers()).set("compression.type", "zstd");
     let payload = vec![0; 3_000_000];
-    let sent =
-        producer.build().unwrap().send_and_wait(Record::to("t").payload(&payload), Duration::MAX);
+    let sent = producer.build().unwrap().send(Record::to("t").payload(&payload));
     sent.unwrap();
     let source = |limit| cluster.assigned(1).set("receive.message.max.bytes", limit);
     let mut member = Member::joined(source("2000000"), 1);

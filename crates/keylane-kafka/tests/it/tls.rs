@@ -56,7 +56,6 @@ fn messages_and_commits_go_through_tls() {
         let payload = n.to_string();
         producer.send(Record::to(topic).payload(payload.as_bytes())).unwrap();
     }
-    producer.flush(PATIENCE).unwrap();
     let mut member = Member::joined(secured.source(&secured.certificate), 1);
     member.until("all is read", |m| m.count() == 10);
     member.commit(commit(queue, 6, "beside")).unwrap();

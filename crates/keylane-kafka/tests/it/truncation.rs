@@ -24,10 +24,13 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Appends messages whose key and payload are a number.
 fn produce(producer: &KafkaProducer, topic: &str, numbers: Range<u64>) {
-    for number in numbers.map(|number| number.to_string()) {
-        producer.send(Record::to(topic).key(number.as_bytes()).payload(number.as_bytes())).unwrap();
-    }
-    producer.flush(TIMEOUT).unwrap();
+    let sent = producer.send_all(|bulk| {
+        for number in numbers.map(|number| number.to_string()) {
+            bulk.push(Record::to(topic).key(number.as_bytes()).payload(number.as_bytes()))?;
+        }
+        Ok(())
+    });
+    sent.unwrap();
 }
 
 /// A consumer that records the numbers it finishes, and where its partition was truncated.

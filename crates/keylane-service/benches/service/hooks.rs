@@ -94,13 +94,16 @@ pub(crate) mod kafka {
         let producer = producer.expect("the options are valid");
         producer.create_topic(&name, PARTITIONS).expect("the broker creates topics");
         let each = usize::try_from(messages / u64::from(PARTITIONS)).ok()?;
-        for (partition, records) in (0..).zip(records()) {
-            for (key, json) in records.iter().cycle().take(each) {
-                let record = Record::to(&name).partition(partition).key(key).payload(json);
-                producer.send(record).expect("the broker accepts it");
+        let sent = producer.send_all(|bulk| {
+            for (partition, records) in (0..).zip(records()) {
+                for (key, json) in records.iter().cycle().take(each) {
+                    let record = Record::to(&name).partition(partition).key(key).payload(json);
+                    bulk.push(record)?;
+                }
             }
-        }
-        producer.flush(Duration::from_secs(60)).expect("the broker has stored it");
+            Ok(())
+        });
+        sent.expect("the broker has stored it");
         Some(name)
     }
 

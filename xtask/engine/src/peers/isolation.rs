@@ -2,11 +2,13 @@
 //! block other keys. Parallel Consumer runs with its defaults, and with a buffer that is large
 //! enough for all the sorted messages.
 
+use std::ops::Range;
 use std::thread;
 use std::time::Duration;
 
 use indicatif::HumanCount;
-use keylane_kafka::{KafkaProducer, Record};
+use keylane_kafka::{Bulk, KafkaProducer, Record};
+use keylane_source::SourceError;
 use keylane_testkit::workload::{Keys, Work, mix};
 
 use super::kafka::{JAVA, Kafka, OURS};
@@ -118,10 +120,13 @@ impl Case {
     /// Creates a topic with all messages.
     fn backlog(&self, arena: &Kafka) -> Ended<String> {
         let (topic, producer) = (arena.empty_topic(PARTITIONS)?, producer(arena, "50")?);
-        for n in 0..self.shape.head() + self.setting.messages {
-            self.send(&producer, &topic, n, &[b'x'; 100])?;
-        }
-        producer.flush(TIME_LIMIT).map_err(failed)?;
+        let sent = producer.send_all(|bulk| {
+            for n in 0..self.shape.head() + self.setting.messages {
+                self.push(bulk, &topic, n, &[b'x'; 100])?;
+            }
+            Ok(())
+        });
+        sent.map_err(failed)?;
         Ok(topic)
     }
 
@@ -130,29 +135,41 @@ impl Case {
         let (producer, burst) = (producer(arena, "0")?, self.shape.head());
         let payload =
             |due_us, counts| format!("{:100}", Timed { due_us, work: WORK, counts }.text());
-        let mut due_us = now_us();
-        for n in 0..self.setting.messages - burst {
-            if n == WARM_UP {
-                let payload = payload(due_us, false);
-                (0..burst).try_for_each(|n| self.send(&producer, topic, n, payload.as_bytes()))?;
-                producer.flush(TIME_LIMIT).map_err(failed)?;
-                // The time to produce the burst is not the consumer's latency.
-                due_us = now_us();
+        let paced = |numbers: Range<u64>| {
+            // The time to produce the burst is not the consumer's latency.
+            let mut due_us = now_us();
+            producer.send_all(|bulk| {
+                for n in numbers {
+                    thread::sleep(Duration::from_micros(due_us.saturating_sub(now_us())));
+                    self.push(bulk, topic, burst + n, payload(due_us, n >= WARM_UP).as_bytes())?;
+                    due_us += 1_000_000 / RATE;
+                }
+                Ok(())
+            })
+        };
+        paced(0..WARM_UP).map_err(failed)?;
+        let of_burst = payload(now_us(), false);
+        let sent = producer.send_all(|bulk| {
+            for n in 0..burst {
+                self.push(bulk, topic, n, of_burst.as_bytes())?;
             }
-            thread::sleep(Duration::from_micros(due_us.saturating_sub(now_us())));
-            self.send(&producer, topic, burst + n, payload(due_us, n >= WARM_UP).as_bytes())?;
-            due_us += 1_000_000 / RATE;
-        }
-        producer.flush(TIME_LIMIT).map_err(failed)
+            Ok(())
+        });
+        sent.and_then(|()| paced(WARM_UP..self.setting.messages - burst)).map_err(failed)
     }
 
-    fn send(&self, producer: &KafkaProducer, topic: &str, n: u64, payload: &[u8]) -> Ended {
+    fn push(
+        &self,
+        bulk: &mut Bulk<'_>,
+        topic: &str,
+        n: u64,
+        payload: &[u8],
+    ) -> Result<(), SourceError> {
         let record = Record::to(topic).payload(payload);
         match self.shape.place(n, PARTITIONS, KEYS, 1) {
-            Some((partition, key)) => producer.send(record.key(&key).partition(partition)),
-            None => producer.send(record.key(&Keys::name(mix(&[n]) % u64::from(KEYS)))),
+            Some((partition, key)) => bulk.push(record.key(&key).partition(partition)),
+            None => bulk.push(record.key(&Keys::name(mix(&[n]) % u64::from(KEYS)))),
         }
-        .map_err(failed)
     }
 }
 

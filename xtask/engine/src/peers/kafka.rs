@@ -24,7 +24,6 @@ const PAYLOAD: [u8; 100] = [b'x'; 100];
 /// The names of each message's headers. With its value, each header has 18 bytes.
 const HEADERS: [&str; 6] = ["trace-id", "event-id", "producer", "category", "revision", "encoding"];
 const HEADER_VALUE: &str = "0123456789";
-const FLUSH: Duration = Duration::from_secs(60);
 
 pub(super) struct Kafka {
     servers: String,
@@ -126,12 +125,15 @@ impl Kafka {
         let (producer, keys) = (self.producer()?, contest::keys(setting));
         let headers: Headers = HEADERS.into_iter().map(|name| (name, Some(HEADER_VALUE))).collect();
         let mut drawn = Prng::new(1);
-        for _ in 0..setting.messages {
-            let number = keys.pick(drawn.next_u64());
-            let (key, payload) = (Keys::name(number), payload(number));
-            let record = Record::to(topic).key(&key).payload(&payload).headers(&headers);
-            producer.send(record).map_err(failed("send"))?;
-        }
-        producer.flush(FLUSH).map_err(failed("send"))
+        let sent = producer.send_all(|bulk| {
+            for _ in 0..setting.messages {
+                let number = keys.pick(drawn.next_u64());
+                let (key, payload) = (Keys::name(number), payload(number));
+                let record = Record::to(topic).key(&key).payload(&payload).headers(&headers);
+                bulk.push(record)?;
+            }
+            Ok(())
+        });
+        sent.map_err(failed("send"))
     }
 }

@@ -100,15 +100,18 @@ fn fill(servers: &str, topic: &str, messages: u64) -> Ended {
     let failed = |error: &dyn std::fmt::Display| Failure::other("Kafka: send", error);
     let producer = KafkaProducer::builder(servers).set("linger.ms", "50").build();
     let producer = producer.map_err(|error| failed(&error))?;
-    for n in 0..messages {
-        let (key, work) = match n {
-            0 => ("stuck".to_owned(), Duration::from_secs(24 * 3_600)),
-            n => ((n * 7 % KEYS).to_string(), Duration::from_millis(1)),
-        };
-        let timed = Timed { due_us: 0, work, counts: false };
-        let payload = timed.text();
-        let record = Record::to(topic).key(key.as_bytes()).payload(payload.as_bytes());
-        producer.send(record).map_err(|error| failed(&error))?;
-    }
-    producer.flush(Duration::from_secs(60)).map_err(|error| failed(&error))
+    let sent = producer.send_all(|bulk| {
+        for n in 0..messages {
+            let (key, work) = match n {
+                0 => ("stuck".to_owned(), Duration::from_secs(24 * 3_600)),
+                n => ((n * 7 % KEYS).to_string(), Duration::from_millis(1)),
+            };
+            let timed = Timed { due_us: 0, work, counts: false };
+            let payload = timed.text();
+            let record = Record::to(topic).key(key.as_bytes()).payload(payload.as_bytes());
+            bulk.push(record)?;
+        }
+        Ok(())
+    });
+    sent.map_err(|error| failed(&error))
 }

@@ -95,20 +95,23 @@ fn produce(servers: &str, topic: &str, messages: u64, warm: u64, is_stuck: bool)
     let producer = KafkaProducer::builder(servers).set("linger.ms", "0").build();
     let producer = producer.map_err(|error| failed(&error))?;
     let (mut drawn, start) = (Prng::new(1), now_us());
-    for n in 0..messages {
-        let due_us = start + n * 1_000_000 / RATE;
-        thread::sleep(Duration::from_micros(due_us.saturating_sub(now_us())));
-        let (key, is_slow) = (drawn.below(KEYS), drawn.below(SLOW_EVERY) == 0);
-        let is_stuck = is_stuck && n == warm * RATE / 2;
-        let work = if is_slow { SLOW } else { FAST };
-        let key = if is_stuck { "stuck".to_owned() } else { key.to_string() };
-        let counts = n >= warm * RATE;
-        let timed = Timed { due_us, work: if is_stuck { STUCK } else { work }, counts };
-        let payload = timed.text();
-        let record = Record::to(topic).key(key.as_bytes()).payload(payload.as_bytes());
-        producer.send(record).map_err(|error| failed(&error))?;
-    }
-    producer.flush(Duration::from_secs(30)).map_err(|error| failed(&error))
+    let sent = producer.send_all(|bulk| {
+        for n in 0..messages {
+            let due_us = start + n * 1_000_000 / RATE;
+            thread::sleep(Duration::from_micros(due_us.saturating_sub(now_us())));
+            let (key, is_slow) = (drawn.below(KEYS), drawn.below(SLOW_EVERY) == 0);
+            let is_stuck = is_stuck && n == warm * RATE / 2;
+            let work = if is_slow { SLOW } else { FAST };
+            let key = if is_stuck { "stuck".to_owned() } else { key.to_string() };
+            let counts = n >= warm * RATE;
+            let timed = Timed { due_us, work: if is_stuck { STUCK } else { work }, counts };
+            let payload = timed.text();
+            let record = Record::to(topic).key(key.as_bytes()).payload(payload.as_bytes());
+            bulk.push(record)?;
+        }
+        Ok(())
+    });
+    sent.map_err(|error| failed(&error))
 }
 
 fn milliseconds(us: u64) -> String {

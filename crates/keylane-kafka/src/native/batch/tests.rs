@@ -75,8 +75,13 @@ fn mock_broker() -> (BaseProducer, String) {
 fn messages_that_librdkafka_has_destroyed_itself_are_not_destroyed_again() {
     let (_broker, servers) = mock_broker();
     let producer = KafkaProducer::builder(&servers).build().unwrap();
-    (0..MESSAGES).for_each(|_| producer.send(Record::to("t").payload(b"small")).unwrap());
-    producer.flush(TIMEOUT).unwrap();
+    let sent = producer.send_all(|bulk| {
+        for _ in 0..MESSAGES {
+            bulk.push(Record::to("t").payload(b"small"))?;
+        }
+        Ok(())
+    });
+    sent.unwrap();
 
     let client = client_that_seeks_while_reading(&servers);
     let queue = QueueId::new("t", 0);
@@ -107,10 +112,13 @@ fn messages_outlive_the_client_that_read_them() {
     let headers = [("name", Some("value")), ("name", None), ("größe", Some(""))];
     let headers: Headers = headers.into_iter().collect();
     let payloads = [vec![1; 5], vec![2; SEPARATE_FROM]];
-    for payload in &payloads {
-        producer.send(Record::to("t").key(b"key").payload(payload).headers(&headers)).unwrap();
-    }
-    producer.flush(TIMEOUT).unwrap();
+    let sent = producer.send_all(|bulk| {
+        for payload in &payloads {
+            bulk.push(Record::to("t").key(b"key").payload(payload).headers(&headers))?;
+        }
+        Ok(())
+    });
+    sent.unwrap();
 
     let client = client_that_seeks_while_reading(&servers);
     crate::native::topics::request(&client.handle, &["t".to_owned()], TIMEOUT).unwrap();

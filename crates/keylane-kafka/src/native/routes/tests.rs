@@ -29,10 +29,13 @@ impl Fixture {
     fn new(servers: &str, messages: usize, dummies: usize) -> Self {
         let producer = KafkaProducer::builder(servers).set("enable.idempotence", "false");
         let producer = producer.set("batch.num.messages", "1").build().unwrap();
-        for partition in [0, 1].repeat(messages) {
-            producer.send(Record::to("t").partition(partition).payload(&[7; BATCH])).unwrap();
-        }
-        producer.flush(TIMEOUT).unwrap();
+        let sent = producer.send_all(|bulk| {
+            for partition in [0, 1].repeat(messages) {
+                bulk.push(Record::to("t").partition(partition).payload(&[7; BATCH]))?;
+            }
+            Ok(())
+        });
+        sent.unwrap();
         let mut config = KafkaSource::builder(servers, "g").client_config();
         config.set("queued.min.messages", dummies.to_string());
         config.set("fetch.message.max.bytes", "100").set("fetch.queue.backoff.ms", "1");

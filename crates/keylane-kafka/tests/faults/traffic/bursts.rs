@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use keylane_kafka::{KafkaSource, KafkaSourceBuilder, Record};
+use keylane_kafka::{Bulk, KafkaSource, KafkaSourceBuilder, Record};
 use keylane_source::{FetchLimits, SeekTo, Source, SourceEvent};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 
@@ -61,24 +61,30 @@ fn a_message_larger_than_a_response_overtakes_a_backlog_on_a_real_cluster() {
         KafkaSource::builder(&servers, &topic.name).set("queued.max.messages.kbytes", "2048");
     let mut reader = Reader::at_end(source, &topic.name, 4);
     let mut sent = [0; 3];
-    let mut keep_backlogs = |read: &[Option<usize>]| {
+    let mut keep_backlogs = |bulk: &mut Bulk<'_>, read: &[Option<usize>]| {
         for (partition, (sent, read)) in (0..).zip(sent.iter_mut().zip(read)) {
             while *sent < read.unwrap() + (4 << 20) {
                 let record = Record::to(&topic.name).partition(partition);
-                producer.send(record.payload(&[7; 200])).unwrap();
+                bulk.push(record.payload(&[7; 200])).unwrap();
                 *sent += 200;
             }
         }
     };
-    keep_backlogs(&reader.bytes);
-    producer.flush(TIMEOUT).unwrap();
-    producer.send(Record::to(&topic.name).partition(3).payload(&vec![7; LARGE])).unwrap();
-    let took = reader.until(|read| {
-        keep_backlogs(read);
-        read[3] == Some(LARGE)
+    let filled = producer.send_all(|bulk| {
+        keep_backlogs(bulk, &reader.bytes);
+        Ok(())
     });
-    producer.flush(TIMEOUT).unwrap();
-    println!("the large message was fetched after {took:.2?}");
+    filled.unwrap();
+    let overtaken = producer.send_all(|bulk| {
+        bulk.push(Record::to(&topic.name).partition(3).payload(&vec![7; LARGE]))?;
+        let took = reader.until(|read| {
+            keep_backlogs(bulk, read);
+            read[3] == Some(LARGE)
+        });
+        println!("the large message was fetched after {took:.2?}");
+        Ok(())
+    });
+    overtaken.unwrap();
     topic.delete();
 }
 

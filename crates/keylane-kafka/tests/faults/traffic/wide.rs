@@ -154,8 +154,13 @@ fn a_lagging_partition_on_a_real_cluster_needs_the_round_trips_of_a_plain_loop()
     // A larger batch would arrive whole, whatever the fetch size.
     let producer = KafkaProducer::builder(&wide.servers).set("batch.size", "16384");
     let producer = producer.build().unwrap();
-    (0..=MESSAGES).for_each(|_| producer.send(wide.record(BUSY, &[7; 4_000])).unwrap());
-    producer.flush(TIMEOUT).unwrap();
+    let sent = producer.send_all(|bulk| {
+        for _ in 0..=MESSAGES {
+            bulk.push(wide.record(BUSY, &[7; 4_000]))?;
+        }
+        Ok(())
+    });
+    sent.unwrap();
     let fetches = [2 * MS, 30 * MS].map(|round_trip| {
         [Client::PlainLoop, Client::Keylane].map(|client| {
             let (fetches, took) = wide.read(client, round_trip, |watch| {

@@ -134,8 +134,13 @@ fn a_topic_that_is_created_under_a_pattern_starts_at_its_first_message() {
         });
         let (new, producer) = (format!("{}-new", broker.topic), broker.producer());
         broker.create(&new, 1, &[]);
-        (0..100).for_each(|_| producer.send(Record::to(&new).partition(0).payload(b"x")).unwrap());
-        producer.flush(ANSWER).unwrap();
+        let sent = producer.send_all(|bulk| {
+            for _ in 0..100 {
+                bulk.push(Record::to(&new).partition(0).payload(b"x"))?;
+            }
+            Ok(())
+        });
+        sent.unwrap();
         let watermarks =
             || consumer.metrics().queues.iter().filter_map(|it| Some(it.watermark?.get())).sum();
         until_eq("the new topic", 107_u64, watermarks);

@@ -3,7 +3,7 @@
 use keylane_kafka::{KafkaSource, Record};
 
 use self::processes::{Spec, Supervisor};
-use super::{PATIENCE, Stage, is_deep};
+use super::{Stage, is_deep};
 
 #[path = "../../../../keylane/tests/it/crashes/processes.rs"]
 mod processes;
@@ -16,12 +16,15 @@ fn a_group_of_three_dead_letters_a_fatal_message_after_five_crashes() {
     let spec = format!("servers={servers};topic={topic};attempts=3;work_ms={work}");
     let mut group = Supervisor::new("engine::crashes::a_member", &spec);
     let producer = stage.broker.producer();
-    for n in 0..messages {
-        let (key, payload) = ((n % 300).to_string(), if n == 1_501 { "abort" } else { "fine" });
-        let record = Record::to(topic).partition(n % 6).key(key.as_bytes());
-        producer.send(record.payload(payload.as_bytes())).unwrap();
-    }
-    producer.flush(PATIENCE).unwrap();
+    let sent = producer.send_all(|bulk| {
+        for n in 0..messages {
+            let (key, payload) = ((n % 300).to_string(), if n == 1_501 { "abort" } else { "fine" });
+            let record = Record::to(topic).partition(n % 6).key(key.as_bytes());
+            bulk.push(record.payload(payload.as_bytes()))?;
+        }
+        Ok(())
+    });
+    sent.unwrap();
     group.finish(3, messages as usize);
     if is_deep() {
         // On a busy machine a session can expire, which counts as a crash too.

@@ -80,7 +80,7 @@ fn a_stall_under_a_fetch_quota_names_the_quota() {
     let (servers, topic) = (&broker.servers, &broker.topic);
     let Some(()) = set_quota(servers, topic, "consumer_byte_rate", "12000") else { return };
     let record = Record::to(topic).payload(&[0; 150_000]);
-    broker.producer().send_and_wait(record, STOP).unwrap();
+    broker.producer().send(record).unwrap();
     let source = KafkaSource::builder(servers, topic).assign([(topic, 0)]).set("client.id", topic);
     let builder = Consumer::builder(source.build().unwrap());
     let consumer = builder.start(listen::each(|_, _| Ok(Outcome::Done))).unwrap();
@@ -127,7 +127,6 @@ fn a_large_compressed_message_is_dead_lettered_whole_or_with_a_warning() {
         };
         let gzip = producer("gzip");
         gzip.send(Record::to(&stage.broker.topic).payload(&vec![7; 1_500_000])).unwrap();
-        gzip.flush(ANSWER).unwrap();
         let left_out = format!("{} without its payload", retries.topic);
         assert!(warnings(&left_out).is_empty());
         let sink = KafkaDeadLetters::new(producer(codec), &retries.topic).close_timeout(ANSWER);

@@ -9,7 +9,7 @@ use keylane::{Consumer, Outcome, listen};
 use keylane_kafka::Record;
 use keylane_source::Message;
 
-use super::{PATIENCE, STOP, Stage, until};
+use super::{STOP, Stage, until};
 
 const MESSAGES: u64 = 100;
 const KEYS: u64 = 10;
@@ -19,12 +19,15 @@ const KEYS: u64 = 10;
 fn interrupted(test: &str) -> Option<Stage> {
     let stage = Stage::new(test, 1, &[])?;
     let producer = stage.broker.producer();
-    for n in 0..MESSAGES {
-        let key = (n % KEYS).to_string();
-        let record = Record::to(&stage.broker.topic).partition(0).key(key.as_bytes());
-        producer.send(record).unwrap();
-    }
-    producer.flush(PATIENCE).unwrap();
+    let sent = producer.send_all(|bulk| {
+        for n in 0..MESSAGES {
+            let key = (n % KEYS).to_string();
+            let record = Record::to(&stage.broker.topic).partition(0).key(key.as_bytes());
+            bulk.push(record)?;
+        }
+        Ok(())
+    });
+    sent.unwrap();
     let (ends, end) = mpsc::channel::<()>();
     let end = Mutex::new(end);
     let listener = listen::each(move |message: &Message, _| {

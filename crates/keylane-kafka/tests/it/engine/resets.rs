@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use rdkafka::admin::AdminOptions;
 use rdkafka::consumer::{CommitMode, Consumer as _};
 
-use super::{ANSWER, STOP, Stage, answered};
+use super::{STOP, Stage, answered};
 use crate::member::{Member, position};
 use crate::observed::{events, wait_for};
 use crate::real_broker::{Broker, block_on};
@@ -80,8 +80,13 @@ fn records_deleted_ahead_lose_no_fetched_message_and_no_output() {
     let broker = &stage.broker;
     let producer = KafkaProducer::builder(&broker.servers).set("batch.num.messages", "50");
     let producer = producer.build().unwrap();
-    (0..2_000).for_each(|_| producer.send(Record::to(&broker.topic).payload(&[0; 100])).unwrap());
-    producer.flush(ANSWER).unwrap();
+    let sent = producer.send_all(|bulk| {
+        for _ in 0..2_000 {
+            bulk.push(Record::to(&broker.topic).payload(&[0; 100]))?;
+        }
+        Ok(())
+    });
+    sent.unwrap();
     let source = KafkaSource::builder(&broker.servers, &broker.topic)
         .assign([(&broker.topic, 0)])
         .set("queued.min.messages", "100")

@@ -131,14 +131,17 @@ fn what_compaction_has_left_is_delivered_and_the_commit_reaches_the_end() {
     let start = Instant::now();
     let newest = loop {
         let mut newest = HashMap::new();
-        for n in 0..100 {
-            let (key, payload) = (format!("key-{}", n % 20), sent.to_string());
-            let record = Record::to(&stage.broker.topic).key(key.as_bytes());
-            producer.send(record.payload(payload.as_bytes())).unwrap();
-            newest.insert(key, sent);
-            sent += 1;
-        }
-        producer.flush(ANSWER).unwrap();
+        let stored = producer.send_all(|bulk| {
+            for n in 0..100 {
+                let (key, payload) = (format!("key-{}", n % 20), sent.to_string());
+                let record = Record::to(&stage.broker.topic).key(key.as_bytes());
+                bulk.push(record.payload(payload.as_bytes()))?;
+                newest.insert(key, sent);
+                sent += 1;
+            }
+            Ok(())
+        });
+        stored.unwrap();
         let left = left_of(&stage);
         if left < sent / 2 {
             break newest;

@@ -11,7 +11,7 @@ use keylane_kafka::Record;
 use rdkafka::consumer::{CommitMode, Consumer as _};
 use tempfile::NamedTempFile;
 
-use super::{PATIENCE, STOP, Stage, until, until_assigned};
+use super::{STOP, Stage, until, until_assigned};
 
 const PARTITIONS: u32 = 2;
 /// The number of keys per partition. Even keys belong to the tenant that is down, and are too many
@@ -93,14 +93,17 @@ impl Group {
     /// Produces more, and waits until the healthy tenant is finished.
     fn advance(&mut self) {
         let (producer, topic) = (self.stage.broker.producer(), &self.stage.broker.topic);
-        for offset in self.end..self.end + STEP {
-            let tenant = if offset % 2 == 0 { "down" } else { "well" };
-            for partition in 0..PARTITIONS {
-                let key = format!("{tenant}/{partition}/{}", offset % KEYS);
-                producer.send(Record::to(topic).partition(partition).key(key.as_bytes())).unwrap();
+        let sent = producer.send_all(|bulk| {
+            for offset in self.end..self.end + STEP {
+                let tenant = if offset % 2 == 0 { "down" } else { "well" };
+                for partition in 0..PARTITIONS {
+                    let key = format!("{tenant}/{partition}/{}", offset % KEYS);
+                    bulk.push(Record::to(topic).partition(partition).key(key.as_bytes()))?;
+                }
             }
-        }
-        producer.flush(PATIENCE).unwrap();
+            Ok(())
+        });
+        sent.unwrap();
         self.end += STEP;
         until("the healthy tenant is finished", || {
             let handled = HashSet::<_>::from_iter(self.effects("")).len() as u64;

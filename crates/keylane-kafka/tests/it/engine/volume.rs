@@ -10,7 +10,7 @@ use keylane_source::{Offset, QueueId};
 use keylane_testkit::guarantee::{self, Scope};
 use keylane_testkit::recorder::{Recorded, Recorder};
 
-use super::{Filler, STOP, Stage, is_deep, until};
+use super::{Filler, Stage, is_deep, until};
 
 #[test]
 fn many_keyed_messages_keep_every_promise() {
@@ -86,11 +86,14 @@ fn a_listener_slower_than_the_poll_limit_does_not_cost_the_membership() {
         }))
         .unwrap();
     let producer = stage.broker.producer();
-    for n in 0..20 {
-        let key = format!("key-{n}");
-        producer.send(Record::to(&stage.broker.topic).key(key.as_bytes())).unwrap();
-    }
-    producer.flush(STOP).unwrap();
+    let sent = producer.send_all(|bulk| {
+        for n in 0..20 {
+            let key = format!("key-{n}");
+            bulk.push(Record::to(&stage.broker.topic).key(key.as_bytes()))?;
+        }
+        Ok(())
+    });
+    sent.unwrap();
     stage.until_committed(1);
     assert_eq!(taken.load(Ordering::Relaxed), 0, "the queue was taken away");
     until("it is healthy", || match consumer.health() {

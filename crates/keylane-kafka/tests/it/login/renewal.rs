@@ -1,7 +1,5 @@
 //! Tokens that Keylane renews by itself. The broker ends a session when its token expires.
 
-use std::time::Duration;
-
 use keylane_kafka::{ClientProperties, KafkaProducer, Record};
 use keylane_source::{Source, SourceStatus};
 
@@ -17,7 +15,6 @@ fn join(stage: &Stage, file: &str) -> (KafkaProducer, Member) {
 fn pass_one(stage: &Stage, producer: &KafkaProducer, member: &mut Member) {
     let before = member.count();
     producer.send(Record::to(&stage.broker.topic).payload(b"hello")).unwrap();
-    producer.flush(Duration::from_secs(60)).unwrap();
     member.until("it is read", |it| it.count() > before);
     member.until("it is healthy", |it| matches!(it.source.status(), SourceStatus::Working));
 }

@@ -34,11 +34,14 @@ fn another_brokers_outage_withholds_nothing() {
     let cluster = Cluster::with_brokers(2);
     let producer = cluster.producer();
     let produce = |numbers: Range<u64>| {
-        for number in numbers.map(|number| number.to_string()) {
-            let record = Record::to("t").partition(0).key(number.as_bytes());
-            producer.send(record.payload(number.as_bytes())).unwrap();
-        }
-        producer.flush(TIMEOUT).unwrap();
+        let sent = producer.send_all(|bulk| {
+            for number in numbers.map(|number| number.to_string()) {
+                let record = Record::to("t").partition(0).key(number.as_bytes());
+                bulk.push(record.payload(number.as_bytes()))?;
+            }
+            Ok(())
+        });
+        sent.unwrap();
     };
     produce(0..1_100);
     finish_all_but_one(cluster.assigned(2));

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use keylane_kafka::{ClientProperties, KafkaProducer, KafkaSource, Record};
+use keylane_kafka::{Bulk, ClientProperties, KafkaProducer, KafkaSource, Record};
 use keylane_source::{Offset, QueueId, Source, Watermark};
 use rdkafka::config::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, Consumer};
@@ -110,9 +110,22 @@ impl KafkaStage {
 }
 
 impl Writer for KafkaWriter {
-    /// Sends the messages, and lets the producer batch them. The topic is new, and its only
-    /// producer is idempotent, so a message's offset is known before it is sent.
     fn write(mut self: Box<Self>, producing: &Producing<'_>, _there: Vec<u64>) -> Ended {
+        let mut pushed = Ok(0);
+        let sent = self.producer.clone().send_all(|bulk| {
+            pushed = self.push_all(bulk, producing);
+            Ok(())
+        });
+        sent.map_err(failed("send"))?;
+        (producing.written)(pushed?);
+        Ok(())
+    }
+}
+
+impl KafkaWriter {
+    /// Sends the messages, and lets the producer batch them. The topic is new, and its only
+    /// producer is idempotent, so a message's offset is known before it is sent. Returns their number.
+    fn push_all(&mut self, bulk: &mut Bulk<'_>, producing: &Producing<'_>) -> Ended<u64> {
         let mut written = 0;
         producing.workload.each(|item| {
             if let Some(pace) = producing.pace {
@@ -134,15 +147,13 @@ impl Writer for KafkaWriter {
                 Some(key) => record.key(key),
                 None => record,
             };
-            self.producer.send(record).map_err(failed("send"))?;
+            bulk.push(record).map_err(failed("send"))?;
             written += 1;
             if written.is_multiple_of(1_024) {
                 (producing.written)(written);
             }
             Ok(())
         })?;
-        self.producer.flush(REQUEST_TIMEOUT).map_err(failed("send"))?;
-        (producing.written)(written);
-        Ok(())
+        Ok(written)
     }
 }

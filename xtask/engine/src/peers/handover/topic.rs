@@ -152,13 +152,16 @@ fn on_kafka(servers: &str, topic: String, queues: u32) -> Result<Writer, BoxErro
     let producer = KafkaProducer::builder(servers).build()?;
     producer.create_topic(&topic, queues)?;
     Ok(Box::new(move |by_queue| {
-        for (partition, keys) in (0..).zip(by_queue) {
-            for key in keys {
-                let record = Record::to(&topic).partition(partition);
-                producer.send(record.key(key.as_bytes()).payload(b"x"))?;
+        let sent = producer.send_all(|bulk| {
+            for (partition, keys) in (0..).zip(by_queue) {
+                for key in keys {
+                    let record = Record::to(&topic).partition(partition);
+                    bulk.push(record.key(key.as_bytes()).payload(b"x"))?;
+                }
             }
-        }
-        Ok(producer.flush(Duration::from_secs(60))?)
+            Ok(())
+        });
+        Ok(sent?)
     }))
 }
 

@@ -8,20 +8,23 @@ use rdkafka::admin::{
 };
 use rdkafka::mocking::MockCluster;
 
-use super::super::{Endpoint, TIMEOUT, spawn, status, wait_until};
+use super::super::{Endpoint, spawn, status, wait_until};
 use crate::Shell;
 use crate::brokers::{broker, kafka_topic};
 
 /// Produces messages, assigning partitions and keys round robin.
 fn produce(servers: &str, topic: &str, messages: u32, partitions: u32, keys: u32) {
     let producer = KafkaProducer::builder(servers).build().unwrap();
-    for n in 0..messages {
-        let key = (n % keys).to_string();
-        producer
-            .send(Record::to(topic).partition(n % partitions).key(key.as_bytes()).payload(b"{}"))
-            .unwrap();
-    }
-    producer.flush(TIMEOUT).unwrap();
+    let sent = producer.send_all(|bulk| {
+        for n in 0..messages {
+            let key = (n % keys).to_string();
+            bulk.push(
+                Record::to(topic).partition(n % partitions).key(key.as_bytes()).payload(b"{}"),
+            )?;
+        }
+        Ok(())
+    });
+    sent.unwrap();
 }
 
 /// Repeats the check until its report contains these texts, because it may time out on a loaded
@@ -48,11 +51,10 @@ fn each_topic_of_a_pattern_is_sampled_and_has_its_own_evidence() {
     for (topic, json) in [("in-a", flat), ("in-b", wrapped), ("in-dead", "?"), ("out", "?")] {
         cluster.create_topic(topic, 48, 1).unwrap();
         let record = |n| Record::to(topic).partition(n).key(b"k").payload(json.as_bytes());
-        (0..48).for_each(|n| producer.send(record(n)).unwrap());
+        producer.send_all(|bulk| Ok((0..48).try_for_each(|n| bulk.push(record(n)))?)).unwrap();
     }
     // With these extra topics, each of the check's readers has two topics.
     (0..15).for_each(|n| cluster.create_topic(&format!("quiet-{n}"), 1, 1).unwrap());
-    producer.flush(TIMEOUT).unwrap();
     let options = format!("--kafka {servers} --group g --to {url} --dead-letter-topic in-dead");
     let texts = [
         "^in- matches in-a, in-b\n",

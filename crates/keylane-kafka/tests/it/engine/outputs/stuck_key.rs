@@ -7,7 +7,7 @@ use keylane::{Consumer, Message, Outcome, listen};
 use keylane_kafka::{KafkaProducer, KafkaSource, KafkaSourceBuilder, Record};
 
 use super::super::upgrade::Released;
-use super::{Flow, PARTITIONS, PATIENCE, STOP, copy, until};
+use super::{Flow, PARTITIONS, STOP, copy, until};
 use crate::member::Member;
 use crate::observed::{Shared, wait_for};
 
@@ -15,16 +15,19 @@ impl Flow {
     /// Every tenth message of each partition has that partition's stuck key.
     fn fill(&self, partitions: u32, numbers: std::ops::Range<u32>) {
         let (producer, topic) = (self.stage.broker.producer(), &self.stage.broker.topic);
-        for n in numbers {
-            let (partition, nth, payload) = (n % partitions, n / partitions, n.to_string());
-            let key = match nth % 10 {
-                0 => format!("stuck-{partition}"),
-                _ => format!("{}-{partition}", nth % 100),
-            };
-            let record = Record::to(topic).partition(partition).key(key.as_bytes());
-            producer.send(record.payload(payload.as_bytes())).unwrap();
-        }
-        producer.flush(PATIENCE).unwrap();
+        let sent = producer.send_all(|bulk| {
+            for n in numbers {
+                let (partition, nth, payload) = (n % partitions, n / partitions, n.to_string());
+                let key = match nth % 10 {
+                    0 => format!("stuck-{partition}"),
+                    _ => format!("{}-{partition}", nth % 100),
+                };
+                let record = Record::to(topic).partition(partition).key(key.as_bytes());
+                bulk.push(record.payload(payload.as_bytes()))?;
+            }
+            Ok(())
+        });
+        sent.unwrap();
     }
 
     /// Returns a member, and the offsets that it has finished.

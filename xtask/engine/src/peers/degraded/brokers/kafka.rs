@@ -65,6 +65,8 @@ impl Kafka {
         let address = KafkaCluster::bootstrap_servers(&nodes);
         // The batch size is the default of Java's producer. A fetch never splits a batch.
         let producer = KafkaProducer::builder(&address).set("batch.size", "16384");
+        // Messages wait for a broker that the case has frozen or killed.
+        let producer = producer.set("message.timeout.ms", "300000");
         let producer =
             producer.set("compression.type", "none").build().map_err(failed("connect"))?;
         let metadata: BaseConsumer = rdkafka::ClientConfig::new()
@@ -147,13 +149,17 @@ impl Brokers for Kafka {
     }
 
     fn send(&self, batches: &[(QueueId, Vec<String>)], payload: &[u8]) -> Ended {
-        for (queue, keys) in batches {
-            for key in keys {
-                let record = Record::to(queue.topic()).partition(queue.index()).payload(payload);
-                self.producer.send(record.key(key.as_bytes())).map_err(failed("send"))?;
+        let sent = self.producer.send_all(|bulk| {
+            for (queue, keys) in batches {
+                for key in keys {
+                    let record =
+                        Record::to(queue.topic()).partition(queue.index()).payload(payload);
+                    bulk.push(record.key(key.as_bytes()))?;
+                }
             }
-        }
-        self.producer.flush(5 * TIMEOUT).map_err(failed("send"))
+            Ok(())
+        });
+        sent.map_err(failed("send"))
     }
 }
 

@@ -1,0 +1,252 @@
+//! The producer's builder, and its defaults for librdkafka.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::RwLock;
+use rdkafka::ClientConfig;
+use rdkafka::config::RDKafkaLogLevel;
+
+use super::client::{Deliveries, ErasedProducer, FirstFailure, start};
+use super::{KafkaProducer, Shared, idempotence};
+use crate::config::check_servers;
+use crate::properties::{ClientProperties, Properties, check_no_nul, config_error};
+use crate::token::{TokenResult, Tokens};
+use crate::transactions::{Activity, DEBUG_CONTEXTS};
+use crate::{Error, event_hubs};
+
+/// Producer properties that users cannot set, each with the reason.
+pub(crate) const OWNED: &[(&str, &str)] = &[
+    ("bootstrap.servers", "the servers are the argument of KafkaProducer::builder"),
+    ("metadata.broker.list", "the servers are the argument of KafkaProducer::builder"),
+    ("transactional.id", "it is the second argument of KafkaSourceBuilder::outputs"),
+    ("log.queue", "librdkafka's log goes to the `log` crate"),
+    ("statistics.interval.ms", "librdkafka's statistics are not collected"),
+];
+
+/// Properties that differ from librdkafka's defaults, unless the user sets them.
+const DEFAULTS: &[(&str, &str)] = &[
+    ("client.id", "keylane"),
+    // Idempotence keeps each key's order and prevents duplicates when a request is retried.
+    ("enable.idempotence", "true"),
+    // Match the Java producer: partition by murmur2 of the key, or randomly without a key.
+    ("partitioner", "murmur2_random"),
+    ("linger.ms", "5"),
+    // Leave the size limit to the topic. librdkafka's default of 1,000,000 is below the defaults of
+    // both the Java producer and topics. `batch.size` still limits batches.
+    ("message.max.bytes", "1000000000"),
+];
+
+/// Additional defaults for a transactional producer. An abandoned transaction times out soon, and a
+/// message that a topic would reject as too large is rejected locally.
+const TRANSACTIONAL: &[(&str, &str)] =
+    &[("transaction.timeout.ms", "10000"), ("message.max.bytes", "1000000")];
+
+/// An upper bound on a message's size in addition to its key, payload and headers.
+const OVERHEAD: usize = 1_000;
+
+/// How long a message is retried. A listener's message that is stored after its member has lost the
+/// partition can overtake those of the next owner, so this is well below the session timeout (45 s).
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long an unknown topic is taken for a new one. It is below [`MESSAGE_TIMEOUT`], so that a send
+/// fails with the topic's error instead of a timeout.
+const PROPAGATION_MAX: (&str, &str) = ("topic.metadata.propagation.max.ms", "5000");
+
+/// Builds a [`KafkaProducer`].
+#[derive(Debug, Clone)]
+pub struct KafkaProducerBuilder {
+    servers: String,
+    properties: Properties,
+}
+
+impl KafkaProducerBuilder {
+    pub(super) fn new(servers: String) -> Self {
+        Self { servers, properties: Properties::default() }
+    }
+
+    /// Sets a librdkafka property. These defaults differ from librdkafka's: `enable.idempotence` is
+    /// `true`, `partitioner` is `murmur2_random` (as in the Java client), `message.max.bytes` is
+    /// 1000000000 (so the topic's limit applies), `message.timeout.ms` is 10000 plus `linger.ms`,
+    /// `topic.metadata.propagation.max.ms` is 5000, and `client.id` is `keylane`.
+    ///
+    /// Unless `enable.idempotence` is set explicitly, `acks=0`, `acks=1` or `retries=0` turns
+    /// idempotence off, with a warning.
+    #[must_use]
+    pub fn set(mut self, property: impl Into<String>, value: impl Into<String>) -> Self {
+        self.properties.set(property.into(), value.into());
+        self
+    }
+
+    /// Like [`set`](Self::set), but if the property is already set under an alias, overwrites that
+    /// entry.
+    pub(crate) fn replace(self, property: &str, value: &str) -> Self {
+        let name = self.properties.find(property).map_or(property, |(name, _)| name).to_owned();
+        self.set(name, value)
+    }
+
+    /// Like [`set`](Self::set), unless the property is already set under any alias.
+    pub(crate) fn set_default(self, property: &str, value: &str) -> Self {
+        if self.properties.find(property).is_some() { self } else { self.set(property, value) }
+    }
+
+    /// Configures the producer for single messages that are too large without compression. A
+    /// topic's limit applies after compression, so their original producer may have compressed them.
+    pub(crate) fn compressing(self) -> Self {
+        self.replace("linger.ms", "0")
+            .replace("compression.type", "zstd")
+            .replace("compression.level", "12")
+    }
+
+    /// Sets the producer properties of a `client.properties` file; a later [`set`](Self::set) overrides
+    /// them. The file's servers are used only if the builder's argument was empty.
+    #[must_use]
+    pub fn properties(mut self, file: &ClientProperties) -> Self {
+        if self.servers.is_empty() {
+            self.servers.extend(file.servers());
+        }
+        file.producer().fold(self, |builder, (name, value)| builder.set(name, value))
+    }
+
+    /// Validates the configuration and creates the client.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a property is invalid. The error names it and the allowed values, and never shows a
+    /// value that may be secret.
+    pub fn build(self) -> Result<KafkaProducer, Error> {
+        self.start(&self.plain_config()?, None)
+    }
+
+    pub(super) fn plain_config(&self) -> Result<ClientConfig, Error> {
+        let timeout_ms = (MESSAGE_TIMEOUT + self.linger()).as_millis().to_string();
+        let builder = self.clone().set_default("message.timeout.ms", &timeout_ms);
+        let mut config =
+            builder.set_default(PROPAGATION_MAX.0, PROPAGATION_MAX.1).client_config()?;
+        idempotence::reconcile(&self.properties, &mut config, false);
+        Ok(config)
+    }
+
+    /// Returns the `linger.ms` that the user has set, or zero.
+    pub(super) fn linger(&self) -> Duration {
+        let set = self.properties.find("linger.ms").and_then(|(_, ms)| ms.parse::<f32>().ok());
+        // librdkafka rejects a value above 15 minutes, with an error that names the property.
+        let seconds = set.map_or(0.0, |ms| ms.clamp(0.0, 900_000.0) / 1_000.0);
+        Duration::try_from_secs_f32(seconds).unwrap_or_default()
+    }
+
+    fn start(
+        &self,
+        config: &ClientConfig,
+        activity: Option<Arc<Activity>>,
+    ) -> Result<KafkaProducer, Error> {
+        let first_failure = Arc::default();
+        let client = RwLock::new(self.start_client(config, &first_failure, activity)?);
+        Ok(KafkaProducer {
+            shared: Arc::new(Shared { client, first_failure, builder: self.clone() }),
+        })
+    }
+
+    pub(super) fn start_client(
+        &self,
+        config: &ClientConfig,
+        first_failure: &FirstFailure,
+        activity: Option<Arc<Activity>>,
+    ) -> Result<Arc<dyn ErasedProducer>, Error> {
+        let idempotence = config.get("enable.idempotence").unwrap_or_default().to_lowercase();
+        let is_idempotent = matches!(idempotence.trim(), "true" | "t" | "1");
+        let properties = self.properties.for_client(&self.servers)?;
+        let inner = match properties.tokens() {
+            None => start::<false>(
+                config,
+                Deliveries::new(first_failure, &properties, is_idempotent, activity),
+            ),
+            Some(_) => start::<true>(
+                config,
+                Deliveries::new(first_failure, &properties, is_idempotent, activity),
+            ),
+        };
+        inner.map(Arc::from).map_err(|error| {
+            let error = Error::new(format!("create the Kafka producer: {}", config_error(&error)));
+            self.properties.name_files(error)
+        })
+    }
+
+    /// Authenticates with OAUTHBEARER, like
+    /// [`KafkaSourceBuilder::oauth_token`](crate::KafkaSourceBuilder::oauth_token). The function is
+    /// called on the producer's thread.
+    #[must_use]
+    pub fn oauth_token(mut self, next: impl Fn() -> TokenResult + Send + Sync + 'static) -> Self {
+        self.properties.set_tokens(Tokens::new(next));
+        self
+    }
+
+    /// Creates a transactional producer with this transactional id.
+    pub(crate) fn build_transactional(
+        &self,
+        id: &str,
+        activity: &Arc<Activity>,
+    ) -> Result<KafkaProducer, Error> {
+        if id.is_empty() {
+            return Err(Error::new("the transactional id is empty: name this instance"));
+        }
+        check_no_nul("the transactional id", id)?;
+        let mut config = self.transactional_config()?;
+        idempotence::reconcile(&self.properties, &mut config, true);
+        config.set("transactional.id", id);
+        let contexts = config.get("debug").into_iter().chain([DEBUG_CONTEXTS]);
+        let contexts: Vec<_> = contexts.filter(|context| !context.is_empty()).collect();
+        config.set("debug", contexts.join(",")).set_log_level(RDKafkaLogLevel::Debug);
+        config.set("log.connection.close", "true"); // The only sign that a request was resent.
+        self.start(&config, Some(Arc::clone(activity)))
+    }
+
+    /// Returns the size of the largest output that a transactional producer accepts.
+    pub(crate) fn output_max(&self) -> Result<usize, Error> {
+        let native = self.transactional_config()?.create_native_config();
+        let most = native.and_then(|config| config.get("message.max.bytes"));
+        let most = most.map_err(|error| Error::new(config_error(&error)))?;
+        Ok(most.parse::<usize>().unwrap_or(usize::MAX).saturating_sub(OVERHEAD))
+    }
+
+    pub(crate) fn transaction_timeout(&self) -> Duration {
+        let set = self.properties.get("transaction.timeout.ms").and_then(|ms| ms.parse().ok());
+        Duration::from_millis(set.unwrap_or(10_000))
+    }
+
+    fn transactional_config(&self) -> Result<ClientConfig, Error> {
+        let mut config = self.client_config()?;
+        let set = self.properties.config(TRANSACTIONAL, &[]);
+        for (name, _) in TRANSACTIONAL {
+            if let Some(value) = set.get(name) {
+                config.set(*name, value);
+            }
+        }
+        // Close idle connections early. A producer may be replaced while it waits for a group
+        // coordinator (see `transactions::offsets`), and it then terminates only when a connection
+        // opens or closes. The idle limit is the transaction timeout plus the 2 s of jitter that
+        // librdkafka may subtract. So the limit never interrupts a running transaction.
+        if self.properties.get("connections.max.idle.ms").is_none() {
+            let idle_ms = (self.transaction_timeout().as_millis() + 2_000).min(i32::MAX as u128);
+            config.set("connections.max.idle.ms", idle_ms.to_string());
+        }
+        Ok(config)
+    }
+
+    pub(crate) fn client_config(&self) -> Result<ClientConfig, Error> {
+        check_servers(&self.servers)?;
+        self.properties.check(OWNED)?;
+        let mut defaults = DEFAULTS.to_vec();
+        if event_hubs::is_named_by(&self.servers) {
+            defaults.extend(event_hubs::PRODUCER_DEFAULTS);
+        }
+        let mut config = self.properties.config(&defaults, &[]);
+        config.set("bootstrap.servers", &self.servers);
+        crate::connections::limit_idleness(&mut config, Duration::ZERO);
+        // Dead letters and redrives need a delivery report for successful messages too.
+        if config.get("delivery.report.only.error").is_some() {
+            config.set("delivery.report.only.error", "false");
+        }
+        Ok(config)
+    }
+}
