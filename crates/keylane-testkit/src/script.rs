@@ -175,6 +175,14 @@ impl Source for ScriptedSource {
         });
     }
 
+    /// Fails if the test has forgotten to assign a queue, because it would pass without a call.
+    fn confirm_end(&mut self) -> Result<bool, SourceError> {
+        if self.member.shared.state.lock().member.has_had_a_queue {
+            return Ok(true);
+        }
+        Err(SourceError::fatal("this source never had a queue; call Script::assign"))
+    }
+
     fn status(&self) -> SourceStatus {
         self.member.shared.state.lock().member.status.clone()
     }

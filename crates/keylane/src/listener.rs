@@ -291,6 +291,8 @@ pub struct Factory {
     pub(crate) is_shared: bool,
     /// Whether an instance can be used only on the thread that created it.
     pub(crate) is_thread_bound: bool,
+    /// Whether the end of any epoch drops the instance, in place of its `on_revoked` hook.
+    pub(crate) drops_on_revoke: bool,
     /// The async listener, or `None` for a blocking one. If set, `make` is never called.
     pub(crate) futures: Option<Arc<dyn Futures>>,
     /// The maximum number of concurrent futures, or `None` for a blocking listener.
@@ -341,6 +343,7 @@ impl Factory {
             one_lane: false,
             is_shared: false,
             is_thread_bound: false,
+            drops_on_revoke: false,
             futures: None,
             open_max: None,
             tracer: None,

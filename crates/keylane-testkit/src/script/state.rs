@@ -56,6 +56,7 @@ pub(super) struct BrokerQueue {
 #[derive(Debug, Default)]
 pub(super) struct Member {
     pub(super) assigned: BTreeMap<QueueId, Assigned>,
+    pub(super) has_had_a_queue: bool,
     pub(super) events: VecDeque<SourceEvent>,
     pub(super) poll_failures: VecDeque<SourceError>,
     pub(super) status: SourceStatus,
@@ -208,6 +209,7 @@ impl ScriptState {
 
     pub(super) fn assign(&mut self, queue: QueueId, committed: Committed) {
         self.queue(queue);
+        self.member.has_had_a_queue = true;
         self.member.assigned.insert(queue, Assigned::default());
         self.member.events.push_back(SourceEvent::Assigned { queue, committed });
     }

@@ -50,7 +50,9 @@ impl<S: Source + 'static> ConsumerBuilder<S> {
     /// as 0.
     ///
     /// After a change, everything from the committed offset on is redelivered,
-    /// so that the new keys see their messages in order.
+    /// so that the new keys see their messages in order. Without a new version, that happens only
+    /// once the commit metadata contradicts the routing. An orderly listener, `newest_per_key` and
+    /// [`metadata_by_key`](Self::metadata_by_key) depend on the version.
     pub fn route_version(mut self, version: u32) -> Self {
         self.config.route_version = Some(version);
         self

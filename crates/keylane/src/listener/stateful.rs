@@ -13,7 +13,8 @@ use crate::error::Error;
 use crate::outcome::{BoxError, Handled, Outcome};
 use crate::reply::Reply;
 
-/// Like [`handler`](super::listen::handler), with a mutable state for each shard, such as a parser.
+/// Like [`handler`](super::listen::handler), with a mutable state for each shard, such as a parser
+/// or a cache per key.
 ///
 /// **Do not collect messages in the state to write them later.** A message is committed once your
 /// function has returned a success, so a crash or a panic loses such a buffer. To write many
@@ -23,8 +24,11 @@ use crate::reply::Reply;
 /// `Send`. It is dropped before a stop's last commit, and replaced after a panic. If `create`
 /// fails, it is retried with a backoff while the shard's messages wait.
 ///
-/// **Data per key needs [`stateful_with_hook`]**, because another member can change it after a
-/// rebalance. **For connections, prefer a pool and `handler`**: here a slow call blocks the other
+/// The state is also dropped when a queue is revoked, lost or reset, because another member may
+/// change what it has cached. The shard's next message creates a new one. To keep it, use
+/// [`stateful_with_hook`].
+///
+/// **For connections, prefer a pool and `handler`**: here a slow call blocks the other
 /// keys of its shard. In queue-locked mode, whose shards have no thread of their own, use
 /// [`per_shard`](super::listen::per_shard).
 ///
@@ -32,9 +36,10 @@ use crate::reply::Reply;
 /// use keylane::{Outcome, listen};
 ///
 /// let listener = listen::stateful(
-///     |_shard| Ok(0_u64),
-///     |_message, count| {
-///         *count += 1;
+///     |_shard| Ok(Vec::new()),
+///     |message, buffer: &mut Vec<u8>| {
+///         buffer.clear();
+///         buffer.extend(message.payload().unwrap_or_default().to_ascii_uppercase());
 ///         Outcome::Done
 ///     },
 /// );
@@ -47,13 +52,13 @@ where
     F: Fn(&Message, &mut S) -> R + Send + Sync + 'static,
     R: Reply<Outcome>,
 {
-    stateful_with_hook(create, handle, |_, _| {})
+    Stateful { drops_on_revoke: true, ..stateful_with_hook(create, handle, |_, _| {}) }
 }
 
-/// Like [`stateful`], and calls `on_revoked` on each shard's state when a queue is revoked, lost or
-/// reset. That happens before any further message of the queue.
+/// Like [`stateful`], but keeps each shard's state when a queue is revoked, lost or reset, and calls
+/// `on_revoked` on it instead. That happens before any further message of the queue.
 ///
-/// Use it to evict cached data, and write each change to its store before the call returns. State
+/// Use it to evict only that queue's data, and write each change to its store before the call returns. State
 /// that only the hook saves is lost in a panic or a crash, although its messages are committed.
 ///
 /// ```
@@ -92,7 +97,7 @@ where
     H: Fn(QueueId, &mut S) + Send + Sync + 'static,
 {
     let (handle, on_revoked) = (Arc::new(handle), Arc::new(on_revoked));
-    Stateful(Box::new(move |shard| {
+    let create = Box::new(move |shard| {
         let (handle, on_revoked) = (Arc::clone(&handle), Arc::clone(&on_revoked));
         let state = Rc::new(RefCell::new(create(shard)?));
         let hooked = Rc::clone(&state);
@@ -102,7 +107,8 @@ where
             }),
             on_revoked: Box::new(move |queue| on_revoked(queue, &mut hooked.borrow_mut())),
         })
-    }))
+    });
+    Stateful { create, drops_on_revoke: false }
 }
 
 type Handle = Box<dyn FnMut(&Message, &mut Context<'_>) -> Handled>;
@@ -114,7 +120,10 @@ pub(crate) struct Local {
 }
 
 /// The listener returned by [`stateful`] and [`stateful_with_hook`].
-pub struct Stateful(pub(crate) Box<dyn Fn(usize) -> Result<Local, BoxError> + Send + Sync>);
+pub struct Stateful {
+    pub(crate) create: Box<dyn Fn(usize) -> Result<Local, BoxError> + Send + Sync>,
+    pub(crate) drops_on_revoke: bool,
+}
 
 thread_local! {
     /// The listener instance of this shard thread, which has at most one at a time.
@@ -151,12 +160,13 @@ impl Drop for OnThread {
 
 impl IntoListener for Stateful {
     fn into_factory(self) -> Result<Factory, Error> {
+        let Self { create, drops_on_revoke } = self;
         let listener = try_per_shard(move |shard| {
-            let previous = LOCAL.replace(Some((self.0)(shard)?));
+            let previous = LOCAL.replace(Some(create(shard)?));
             debug_assert!(previous.is_none(), "an instance is dropped before the next is made");
             Ok(OnThread)
         });
-        Ok(Factory { is_thread_bound: true, ..listener.into_factory()? })
+        Ok(Factory { is_thread_bound: true, drops_on_revoke, ..listener.into_factory()? })
     }
 }
 

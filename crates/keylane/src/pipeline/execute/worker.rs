@@ -15,6 +15,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use keylane_source::QueueId;
+
 use super::cell::{Hook, RunsOn, ShardCell};
 use super::held_permit::HeldPermit;
 use super::task::AsyncTask;
@@ -54,6 +56,9 @@ pub(crate) struct Worker {
     listener: Option<Box<dyn Work>>,
     /// The factory's last attempt to create a listener failed or panicked.
     lacks_listener: bool,
+    /// A revocation has dropped the listener, and the next one is created only for a call. An
+    /// earlier one could load data that the queue's new owner is still changing.
+    defers_listener: bool,
     pub(crate) call: Arc<Call>,
     verdicts: Verdicts,
     out: Effects,
@@ -73,6 +78,7 @@ impl Worker {
             flow,
             listener: None,
             lacks_listener: false,
+            defers_listener: false,
             call: Arc::default(),
             verdicts: Verdicts::default(),
             out: Effects::default(),
@@ -91,7 +97,7 @@ impl Worker {
         home: &Arc<ShardCell>,
         started: impl FnOnce(&Shard, Instant, Duration) -> T,
     ) -> (Next, Option<T>) {
-        if Arc::ptr_eq(cell, home) {
+        if Arc::ptr_eq(cell, home) && !self.defers_listener {
             self.make_listener(home);
         }
         let mut shard = self.lock(cell, home);
@@ -316,11 +322,12 @@ impl Worker {
             home.shard.lock().record_factory_result(made.as_ref().err(), now, &mut self.out);
         }
         self.lacks_listener = made.is_err();
+        self.defers_listener = false;
         self.listener = made.ok();
         self.apply_effects(home);
     }
 
-    /// Drops the listener after a panic, which may have left its state inconsistent.
+    /// Drops the listener, because a panic or a revocation may have left its state inconsistent.
     fn drop_listener(&mut self, cell: &ShardCell) {
         let what = "dropping the listener";
         let listener = self.listener.take();
@@ -337,7 +344,17 @@ impl Worker {
             let Some(queue) = shard.next_revoked() else { return shard };
             drop(shard);
             self.permit = None;
+            self.revoke(home, queue);
+        }
+    }
+
+    #[cold]
+    fn revoke(&mut self, home: &ShardCell, queue: QueueId) {
+        if !self.factory.drops_on_revoke {
             self.hook(home, "on_revoked", |listener| listener.on_revoked(queue));
+        } else if self.listener.is_some() {
+            self.drop_listener(home);
+            self.defers_listener = true;
         }
     }
 

@@ -6,6 +6,7 @@
 //! | [`mod@choose`] | chooses a commit's contents, as a pure function |
 //! | [`stored`] | the list that the broker has, and its replacement before a replay |
 //! | [`inherited`] | the list that an epoch starts from, and the messages that it skips |
+//! | [`key_order`] | whether an inherited list fits the routing |
 //! | [`redelivery`] | the finished messages that a commit does not cover |
 //! | [`transaction`] | with outputs: the split point, and the outputs in flight |
 //! | [`mod@format`] | the text of a list |
@@ -20,6 +21,7 @@ mod choose;
 mod committer;
 pub(crate) mod format;
 mod inherited;
+mod key_order;
 mod redelivery;
 mod stored;
 mod transaction;
@@ -60,6 +62,8 @@ pub(crate) struct Commits {
     /// Progress left by earlier epochs of this assignment: the number of finished but uncommitted
     /// messages, and the position that those epochs reached.
     rewound: Option<(u64, Position)>,
+    /// The position from which the stored list is void, until a commit has replaced that list.
+    void_from: Option<Position>,
     /// Rate-limits the reports of truncated metadata. `None` until the first truncation.
     truncation: Option<Condition>,
 }
@@ -109,6 +113,7 @@ impl Commits {
             is_split: false,
             keeps_inherited: false,
             rewound: None,
+            void_from: None,
             truncation: None,
         }
     }
@@ -300,7 +305,11 @@ impl Commits {
     /// Returns the stored list of finished messages, or an empty list if it is not trusted.
     fn stored(&self, config: &Config) -> Ahead {
         let list = self.committer.ahead();
-        if self.trust.accepts(&list, self.queue, config) { list } else { Ahead::default() }
+        match self.void_from {
+            _ if !self.trust.accepts(&list, self.queue, config) => Ahead::default(),
+            Some(from) => list.below(from),
+            None => list,
+        }
     }
 }
 
@@ -331,8 +340,10 @@ impl Commits {
     /// Suspends admission until a commit has replaced the stored list of finished messages.
     pub(crate) fn withdraw(&mut self, cause: Withdrawn) {
         self.committer.withdraw();
-        if cause == Withdrawn::Rerouted {
-            self.trust.reject_keys();
+        match cause {
+            Withdrawn::Rerouted => self.trust.reject_keys(),
+            Withdrawn::OutOfOrder(from) => self.void_from = Some(from),
+            Withdrawn::UnknownTenant | Withdrawn::Sought => {}
         }
     }
 
@@ -387,7 +398,11 @@ impl Commits {
         now: Instant,
         random: &mut Random,
     ) -> CommitOutcome {
-        self.committer.handle_response(commit, result, now, random)
+        let outcome = self.committer.handle_response(commit, result, now, random);
+        if !self.is_withdrawing() {
+            self.void_from = None;
+        }
+        outcome
     }
 
     pub(crate) fn mark_unconfirmed(&mut self) {

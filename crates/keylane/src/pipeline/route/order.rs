@@ -106,8 +106,16 @@ impl Order {
                 Self::QueueLocked(QueueShards { pool, config, has_sink, factory, flow })
             }
             (Mode::Concurrent, _) => Self::Concurrent,
-            (Mode::KeySharded | Mode::QueueLocked, _) => Self::KeySharded(Keys::new(config)),
+            (Mode::KeySharded | Mode::QueueLocked, _) => {
+                Self::KeySharded(Keys::new(config, factory.one_lane))
+            }
         }
+    }
+
+    /// Returns whether messages have routing keys, and each key's messages finish in order. Those
+    /// of an orderly listener need not: one can be given up while an earlier one is uncommitted.
+    pub(crate) fn finishes_keys_in_order(&self) -> bool {
+        matches!(self, Self::KeySharded(keys) if !keys.has_orderly_listener)
     }
 
     /// Runs `route_by` on this pool from now on, as long as the pool exists.

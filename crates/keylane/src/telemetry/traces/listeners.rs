@@ -85,8 +85,9 @@ impl Stateful {
     /// Gives each message a span.
     #[must_use]
     pub fn traced(self, traces: Traces) -> Self {
-        Self(Box::new(move |shard| {
-            let mut local = (self.0)(shard)?;
+        let Self { create, drops_on_revoke } = self;
+        let create = Box::new(move |shard| {
+            let mut local = create(shard)?;
             let (mut handle, traces) = (local.handle, traces.clone());
             local.handle = Box::new(move |message, context| {
                 let handling = traces.message(message, context.attempt());
@@ -94,7 +95,8 @@ impl Stateful {
                 handling.end_message(handled)
             });
             Ok(local)
-        }))
+        });
+        Self { create, drops_on_revoke }
     }
 }
 

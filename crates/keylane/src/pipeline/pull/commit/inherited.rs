@@ -3,10 +3,11 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use keylane_source::{Message, Offset, QueueId};
+use keylane_source::{Message, Offset, Position, QueueId};
 
 use super::format::ahead::Ahead;
 use super::format::by_key::ByKey;
+use super::key_order::KeyOrder;
 use crate::config::{Config, FormerOrder};
 use crate::pipeline::shared::chunk::{LaneName, NO_KEY, Route, Tag, Target};
 use crate::pipeline::shared::epoch::Epoch;
@@ -61,6 +62,8 @@ impl Trust {
 pub(crate) struct Inherited {
     list: Ahead,
     skipped: u64,
+    /// Present while the list's ranges are checked against the routing.
+    order: Option<KeyOrder>,
 }
 
 /// The result of looking up a message in an inherited list of keys.
@@ -78,6 +81,9 @@ pub(crate) enum Lookup {
 pub(crate) enum Withdrawn {
     /// A message's key differs from the one that the list recorded for its offset.
     Rerouted,
+    /// The message at this position is listed, but an earlier one of its key is not. The list
+    /// stays valid below it, because those messages have been skipped already.
+    OutOfOrder(Position),
     /// The tenant function has failed for a message.
     UnknownTenant,
     Sought,
@@ -85,7 +91,23 @@ pub(crate) enum Withdrawn {
 
 impl Inherited {
     pub(crate) fn new(list: Ahead) -> Self {
-        Self { list, skipped: 0 }
+        Self { list, skipped: 0, order: None }
+    }
+
+    /// Starts to check the list's ranges against the routing. A list of keys needs no such check,
+    /// because it records keys to compare with.
+    pub(crate) fn check_order(&mut self) {
+        self.order = self.list.keys.is_none().then(KeyOrder::default);
+    }
+
+    /// Returns whether the message at `offset` must be [looked up](Self::look_up), even if a range
+    /// lists it. Must be called with ascending offsets.
+    #[inline]
+    pub(crate) fn is_checked(&mut self, offset: Offset) -> bool {
+        if self.order.is_some() && offset.get() >= self.list.end() {
+            self.order = None;
+        }
+        self.order.is_some()
     }
 
     pub(crate) fn list(&self) -> &Ahead {
@@ -108,7 +130,7 @@ impl Inherited {
 
     /// Looks up whether a message is finished according to the inherited list of keys. That list
     /// describes the messages below an offset called the *frontier*. Must be called for each
-    /// message below the frontier, in order.
+    /// message below the frontier, or that [is checked](Self::is_checked), in order.
     #[cold]
     pub(crate) fn look_up(
         &mut self,
@@ -117,6 +139,9 @@ impl Inherited {
         epoch: &Epoch,
         config: &Config,
     ) -> Lookup {
+        if self.order.is_some() {
+            return self.look_up_in_ranges(message, &target.into_tag(0), epoch);
+        }
         // The list says nothing about a message whose key is unknown.
         let Some(keys) = self.list.keys.as_ref().filter(|_| target.route != Route::Unroutable)
         else {
@@ -130,6 +155,21 @@ impl Inherited {
         hash.map_or(Lookup::Unfinished, |hash| {
             self.look_up_hash(message.offset(), hash, tag.tenant(), epoch)
         })
+    }
+
+    fn look_up_in_ranges(&mut self, message: &Message, tag: &Tag, epoch: &Epoch) -> Lookup {
+        let order = self.order.as_mut().expect("the ranges are checked");
+        if !self.list.has(message.offset()) {
+            order.record_unfinished(message, tag, epoch);
+            return Lookup::Unfinished;
+        }
+        if order.contradicts(message, tag, epoch) {
+            let from = message.offset().into();
+            self.list = self.list.below(from);
+            return Lookup::Withdrawn(Withdrawn::OutOfOrder(from));
+        }
+        self.skipped += 1;
+        Lookup::Finished
     }
 
     pub(super) fn look_up_hash(

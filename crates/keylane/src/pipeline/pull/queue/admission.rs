@@ -264,7 +264,8 @@ impl Queue {
 
     fn withdraw_inherited(&mut self, cause: Withdrawn, cx: &StepContext<'_>) {
         self.commits.withdraw(cause);
-        if cause == Withdrawn::Rerouted {
+        self.may_need_commit = true;
+        if matches!(cause, Withdrawn::Rerouted | Withdrawn::OutOfOrder(_)) {
             cx.report(Event::RoutingChanged { queue: self.id });
         }
     }
@@ -393,12 +394,14 @@ impl Admission<'_> {
         let mut finished_from = u64::MAX;
         // The inherited commit metadata lists finished messages in two ways: as ranges of offsets
         // (`has_run_with`), and by key for the offsets below its *frontier* (`look_up`).
+        // Ranges that are checked against the routing need each message's key too.
         while let Some(message) = self.backlog.as_slice().first() {
+            let is_checked = self.inherited.is_checked(message.offset());
             if is_behind(self.tracker, message) {
                 self.counters.repeated += 1;
-            } else if self.inherited.has_run_with(message.offset()) {
+            } else if !is_checked && self.inherited.has_run_with(message.offset()) {
                 self.counters.finished_before += 1;
-            } else if message.offset().get() < self.inherited.list().frontier() {
+            } else if is_checked || message.offset().get() < self.inherited.list().frontier() {
                 if message.offset().get() >= self.slice_end {
                     return 0;
                 }

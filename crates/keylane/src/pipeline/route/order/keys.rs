@@ -34,6 +34,7 @@ pub(crate) struct Keys {
     order_by: Option<OrderBy>,
     default_order: Option<Arc<dyn DefaultOrder>>,
     no_key_is_explicit: bool,
+    pub(super) has_orderly_listener: bool,
     /// The queue that is being routed.
     queue: Option<CurrentQueue>,
     /// Whether no function applies to that queue, cached so that the fast path needs one test.
@@ -60,7 +61,7 @@ enum Hash {
 }
 
 impl Keys {
-    pub(super) fn new(config: &Config) -> Self {
+    pub(super) fn new(config: &Config, has_orderly_listener: bool) -> Self {
         let hash =
             config.hasher.clone().map_or_else(|| Hash::Random(RandomState::new()), Hash::Given);
         let shards = config.shards as u64;
@@ -77,6 +78,7 @@ impl Keys {
             order_by,
             default_order: config.default_order.clone(),
             no_key_is_explicit: config.no_key_is_explicit,
+            has_orderly_listener,
             queue: None,
             is_plain,
             tenants,
