@@ -87,28 +87,28 @@ impl Admin {
         self
     }
 
-    /// Accepts this name in the `Host` header, besides `localhost` and IP addresses.
+    /// Accepts this name in the `Host` header, besides `localhost` and IP addresses. Changes
+    /// then need a [token](Self::token).
     pub fn allow_host(mut self, name: impl Into<String>) -> Self {
         self.access.hosts.push(name.into());
         self
     }
 
     /// Accepts changes from a status page at this origin, such as `https://ops.example.com`, for a
-    /// reverse proxy that replaces the `Host` header.
+    /// reverse proxy that replaces the `Host` header. Changes then need a [token](Self::token).
     pub fn allow_origin(mut self, origin: impl Into<String>) -> Self {
         self.access.origins.push(origin.into());
         self
     }
 
     /// Applies a [rules file](crate#rules), watches it, and stores the API's changes in it.
-    /// A missing file means no rules, and the first change creates it.
     ///
     /// The consumer is already running, so some messages may be delivered before the rules apply. A
     /// [`Service`](crate::Service) applies them before its first call.
     ///
     /// # Errors
     ///
-    /// The file is unreadable or invalid.
+    /// The file is missing, unreadable or invalid.
     pub fn rules_file(self, path: impl Into<PathBuf>) -> Result<Self, Error> {
         self.node.controls.lock().open(path.into())?;
         self.watch().map(|()| self)

@@ -30,7 +30,7 @@ pub(crate) type Verify = Box<dyn Fn(&Message) -> Result<(), BoxError> + Send + S
 
 /// Reads the setting `check`.
 pub(crate) fn requested(settings: &mut Settings) -> Result<Option<Format>, Error> {
-    let Some(text) = settings.take_unclaimed::<String>("check")? else { return Ok(None) };
+    let Some(text) = settings.take::<String>("check")? else { return Ok(None) };
     match settings.get::<bool>("check") {
         Ok(is_on) => Ok((is_on == Some(true)).then_some(Format::Text)),
         Err(_) if text.eq_ignore_ascii_case("json") => Ok(Some(Format::Json)),

@@ -47,11 +47,11 @@ impl KeySettings {
             barrier: by_settings.or(barrier),
             barrier_field,
             allows_keyless: ignores_keys || settings.layer("no_key").is_some(),
-            allows_unique: settings.take_unclaimed("unique_keys")? == Some(true) || ignores_keys,
-            has_rare_selectors: settings.take_unclaimed("rare_selectors")? == Some(true),
+            allows_unique: settings.take("unique_keys")? == Some(true) || ignores_keys,
+            has_rare_selectors: settings.take("rare_selectors")? == Some(true),
             // The forwarder's setting `skip_tombstones` also disables these barriers, because
             // skipped tombstones need no ordering.
-            has_tombstone_barriers: settings.take_unclaimed("tombstone_barriers")? != Some(false)
+            has_tombstone_barriers: settings.take("tombstone_barriers")? != Some(false)
                 && !matches!(settings.get("skip_tombstones"), Ok(Some(true))),
         })
     }
@@ -102,7 +102,7 @@ fn read_barrier(
         values: Vec<String>,
     }
 
-    let Some(Table { header, values, .. }) = settings.take_unclaimed("barrier")? else {
+    let Some(Table { header, values, .. }) = settings.take("barrier")? else {
         return Ok(None);
     };
     let field = match (take_json(settings, "barrier.field")?, header) {

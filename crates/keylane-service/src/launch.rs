@@ -187,7 +187,7 @@ impl Launch {
         let fetches = Arc::new(Fetches::default());
         let (watch, observer) = (Arc::clone(&engine.watch), Arc::clone(&fetches));
         watch.set_decoder(self.verify);
-        let mut start = check::start::StartReport::new(broker.as_ref(), &engine);
+        let mut start = check::start::StartReport::new(broker.as_ref(), &engine)?;
         let source = Observed::new(source, move |event| {
             start.observe(event);
             observer.observe(event);

@@ -57,6 +57,13 @@ impl Listeners<Vec<SocketAddr>> {
             let problem = format!("{origin:?} is not an origin such as https://ops.example.com");
             return Err(settings.invalid("admin.origins", problem));
         }
+        for (name, list) in [("admin.origins", &table.origins), ("admin.hosts", &table.hosts)] {
+            if token.is_none() && admin.is_some() && !list.is_empty() {
+                let problem = "requires admin.token or admin.token_file, because a reverse proxy \
+                               makes every client look local";
+                return Err(settings.invalid(name, problem));
+            }
+        }
         Ok(Self { admin, probes, token, hosts: table.hosts, origins: table.origins })
     }
 

@@ -42,7 +42,7 @@ pub(crate) struct Budgets {
 
 impl Budgets {
     pub(crate) fn read(settings: &mut Settings) -> Result<Self, Error> {
-        let limit = match settings.take_unclaimed("memory_limit")? {
+        let limit = match settings.take("memory_limit")? {
             Some(..MIB) => {
                 return Err(settings.invalid("memory_limit", "expected a size such as 512MiB"));
             }

@@ -50,7 +50,7 @@ impl EngineOptions {
             topics_are_tenants: table.by_topic,
             registry,
             source_key: source_key(settings)?,
-            has_exact_keys: settings.take_unclaimed("exact_keys")? == Some(true),
+            has_exact_keys: settings.take("exact_keys")? == Some(true),
             identity_version: IdentityVersion::default(),
             origin: origin(settings)?,
         });
@@ -125,7 +125,7 @@ impl TenantsTable {
 }
 
 fn origin(settings: &mut Settings) -> Result<Option<Field>, Error> {
-    let Some(text) = settings.take_unclaimed::<String>("origin_id_from")? else { return Ok(None) };
+    let Some(text) = settings.take::<String>("origin_id_from")? else { return Ok(None) };
     let invalid = || settings.invalid("origin_id_from", "expected header:NAME or field:POINTER");
     Field::prefixed(&text).map(Some).ok_or_else(invalid)
 }

@@ -5,6 +5,7 @@
 //! Only then is it written to the file, so the admin API never stores a file that would prevent a
 //! restart.
 
+use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 
 use keylane::{Consumer, QueueId};
@@ -31,7 +32,8 @@ mod watched;
 struct Layer {
     rules: Vec<Rule>,
     limits: Limits,
-    /// When the admin API created the file, if it did. The timestamp's text sorts chronologically.
+    /// When the admin API of a 0.1 release created the file, if it did.
+    /// The timestamp's text sorts chronologically.
     created: Option<String>,
 }
 
@@ -45,8 +47,8 @@ pub(crate) enum Change {
 }
 
 impl Layer {
-    fn has(&self, id: &str) -> bool {
-        self.rules.iter().any(|rule| rule.id == id)
+    fn ids(&self) -> HashSet<&str> {
+        self.rules.iter().map(|rule| &*rule.id).collect()
     }
 
     fn engine_rules(&self) -> Result<Vec<keylane::Rule>, String> {
@@ -55,15 +57,16 @@ impl Layer {
 
     /// Returns whether this layer has all of the rules and limits that `other` has.
     fn includes(&self, other: &Self) -> bool {
-        other.rules.iter().all(|rule| self.has(&rule.id))
+        let ids = self.ids();
+        other.rules.iter().all(|rule| ids.contains(&*rule.id))
             && self.limits.over(other.limits) == self.limits
     }
 
     /// Parses the next version of this layer's file.
     ///
     /// Fails if the file was created anew and lacks some of the current rules or limits. A member
-    /// that starts while the file is missing does not know the earlier rules, so a file that it
-    /// creates must not remove them from the other members.
+    /// of a 0.1 release can start while the file is missing. It does not know the earlier rules, so
+    /// a file that it creates must not remove them from the other members.
     fn next(&self, text: &str, path: &Path) -> Result<Self, String> {
         let next = file::parse(text, path).map_err(|error| error.to_string())?;
         if next.created > self.created && !next.includes(self) {
@@ -123,14 +126,9 @@ impl Controls {
 
     /// Reads the file. [`prepare`](Self::prepare) or [`apply`](Self::apply) must follow.
     pub(crate) fn open(&mut self, path: PathBuf) -> Result<(), Error> {
-        // Do not create a missing file. If other members share it, they would read the new, empty
-        // file and drop their rules.
-        let text = (!file::is_missing(&path)).then(|| file::read_filled(&path)).transpose();
+        let text = file::read_filled(&path);
         let text = text.map_err(|error| Error::settings(format!("rules_file: {error}")))?;
-        if text.is_none() {
-            log::warn!("the rules file {} is missing; starting without rules", path.display());
-        }
-        self.stored = file::parse(text.as_deref().unwrap_or_default(), &path)?;
+        self.stored = file::parse(&text, &path)?;
         self.file = Some(Watched::new(path, text));
         Ok(())
     }
@@ -164,8 +162,11 @@ impl Controls {
     /// changes.
     fn enforce(&mut self, consumer: &Consumer, stored: Layer, local: Layer) -> Result<(), String> {
         let shared = self.shared.layer();
-        let rules = stored.rules.iter().filter(|rule| !shared.has(&rule.id)).chain(&shared.rules);
-        let rules = rules.filter(|rule| !local.has(&rule.id)).chain(&local.rules);
+        let shared_ids = shared.ids();
+        let local_ids = local.ids();
+        let rules = stored.rules.iter().filter(|rule| !shared_ids.contains(&*rule.id));
+        let rules = rules.chain(&shared.rules).filter(|rule| !local_ids.contains(&*rule.id));
+        let rules = rules.chain(&local.rules);
         // Cap the concurrency limit instead of rejecting it: the file outlives a deployment, and
         // other members may have more workers.
         let of_file = stored.limits.capped(Some(consumer.concurrency_max()));
@@ -198,8 +199,10 @@ impl Controls {
             ));
         }
         self.outdated.retain(&wanted.rules);
-        let new = warnings.iter().filter(|warning| !self.warnings.contains(warning));
-        new.for_each(|warning| log::warn!("{warning}"));
+        let logged: HashSet<_> = self.warnings.iter().collect();
+        for warning in warnings.iter().filter(|warning| !logged.contains(warning)) {
+            log::warn!("{warning}");
+        }
         self.warnings = warnings;
         (self.stored, self.local, self.applied) = (stored, local, wanted);
         self.shared.cap_rate(consumer, limits);
@@ -229,10 +232,12 @@ impl Controls {
 
     /// Returns the local changes that a new version of the file does not supersede.
     fn local_not_superseded_by(&self, stored: &Layer) -> Layer {
-        let is_new = |rule: &&Rule| !self.stored.rules.contains(rule);
-        let new: Vec<_> = stored.rules.iter().filter(is_new).map(|rule| &rule.id).collect();
+        let before: HashMap<_, _> = self.stored.rules.iter().map(|rule| (&rule.id, rule)).collect();
+        let changed = stored.rules.iter().filter(|rule| before.get(&rule.id) != Some(rule));
+        let changed: HashSet<_> = changed.map(|rule| &rule.id).collect();
+        let rules = self.local.rules.iter().filter(|rule| !changed.contains(&rule.id));
         Layer {
-            rules: self.local.rules.iter().filter(|it| !new.contains(&&it.id)).cloned().collect(),
+            rules: rules.cloned().collect(),
             limits: self.local.limits.without_changed(self.stored.limits, stored.limits),
             created: None,
         }
@@ -272,8 +277,7 @@ impl Controls {
         let unwritable = |error| format!("write {}: {error}", path.display());
         let writer = file::Writer::lock(&path).map_err(unwritable)?;
         // Another member or an operator may have changed the file since the last poll.
-        let text = watched.read()?;
-        let (exists, mut text) = (text.is_some(), text.unwrap_or_else(file::new_text));
+        let mut text = file::read(&path)?;
         let mut stored = self.stored.next(&text, &path)?;
         if text.trim().is_empty() && !stored.includes(&self.stored.without(change)) {
             return Err(watched::emptied(&path));
@@ -286,9 +290,6 @@ impl Controls {
             text = file::edit(&text, &stored, change)?;
             stored = file::parse(&text, &path).map_err(|error| error.to_string())?;
         }
-        // Do not record a creation time if the file does not exist and this change does not create
-        // it.
-        stored.created.take_if(|_| !exists && !is_needed);
         let before = (self.stored.clone(), self.local.clone());
         let local = self.local_not_superseded_by(&stored).without(change);
         self.enforce(consumer, stored, local).map_err(|it| self.invalid_file(it).to_string())?;
@@ -296,7 +297,7 @@ impl Controls {
             self.enforce(consumer, before.0, before.1)?;
             return Err(unwritable(error));
         }
-        self.file = Some(Watched::new(path, (exists || is_needed).then_some(text)));
+        self.file = Some(Watched::new(path, text));
         Ok(is_needed)
     }
 
@@ -328,8 +329,9 @@ impl Controls {
     }
 
     pub(crate) fn describe(&self, spent: &Spent) -> RulesStatus {
+        let local_ids = self.local.ids();
         let rule = |rule: &Rule| RuleStatus {
-            durable: !self.local.has(&rule.id),
+            durable: !local_ids.contains(&*rule.id),
             spent: self.outdated.engine_rule(rule).is_ok_and(|rule| spent.has(&rule)),
             ..RuleStatus::of(rule)
         };

@@ -37,7 +37,7 @@ mod variables;
 #[must_use]
 pub struct Settings {
     root: Node,
-    /// The names of the settings that were taken. All other settings must be engine options.
+    /// The names of the settings that were taken. Every other setting must be an engine option.
     taken: Vec<String>,
     prefix: Option<String>,
     /// The variables that were ignored because they are empty, as (setting name, variable name).
@@ -129,6 +129,8 @@ impl Settings {
     /// reject as unknown. Integers may be sizes such as `"64MiB"`, and `false` removes any value
     /// that is not a boolean.
     ///
+    /// The service always applies its own settings, also those that the program has read.
+    ///
     /// # Errors
     ///
     /// The value does not fit `T`. The error names the setting and its origin.
@@ -137,20 +139,8 @@ impl Settings {
         self.get(name)
     }
 
-    /// Takes one of the service's settings, unless the program has already claimed that name. A
-    /// program may have used the name before the service introduced the setting.
-    pub(crate) fn take_unclaimed<T: DeserializeOwned>(
-        &mut self,
-        name: &str,
-    ) -> Result<Option<T>, Error> {
-        if self.is_claimed(name) {
-            return Ok(None);
-        }
-        self.take(name)
-    }
-
     /// Whether this top-level setting, or a part of it, was taken.
-    pub(crate) fn is_claimed(&self, name: &str) -> bool {
+    fn is_claimed(&self, name: &str) -> bool {
         self.taken.iter().any(|taken| path(taken)[0] == name)
     }
 
@@ -164,18 +154,27 @@ impl Settings {
         Ok(self.get(name)?.map(|Time(duration)| duration))
     }
 
-    /// Deserializes all settings that were not taken. `can_be_off` returns whether the named
-    /// setting may be turned off with `false`.
+    /// Deserializes all settings, except those that were taken and that `T` does not know.
+    /// `can_be_off` returns whether the named setting may be turned off with `false`.
     pub(crate) fn rest<T: DeserializeOwned + Default>(
         &mut self,
         can_be_off: fn(&str) -> bool,
     ) -> Result<T, Error> {
-        let mut root = self.root.clone();
-        self.taken.iter().for_each(|name| root.prune(&path(name)));
         let mut ignored = Vec::new();
-        let rest = read(root, &[], self, can_be_off, &mut ignored);
+        let rest = read(self.root.clone(), &[], self, can_be_off, &mut ignored);
         self.ignored = ignored;
         rest.map(Option::unwrap_or_default)
+    }
+
+    /// Removes the taken settings at or below `name` from `root`. Returns whether there were any.
+    fn prune_taken(&self, root: &mut Node, name: &[String]) -> bool {
+        let mut is_changed = false;
+        for taken in self.taken.iter().map(|taken| path(taken)) {
+            if taken.get(..name.len()).is_some_and(|start| start == name) {
+                is_changed |= root.prune(&taken);
+            }
+        }
+        is_changed
     }
 
     pub(crate) fn is_off(&self, name: &str) -> bool {
@@ -261,6 +260,9 @@ fn read<T: DeserializeOwned>(
         let name: Vec<_> =
             at.iter().copied().chain(error.path.iter().map(String::as_str)).collect();
         let name = name.join(".");
+        if at.is_empty() && error.known.is_some() && settings.prune_taken(&mut node, &error.path) {
+            continue;
+        }
         if error.is_off && can_be_off(&name) && node.remove(&error.path).is_some() {
             continue;
         }

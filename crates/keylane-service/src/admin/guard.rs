@@ -64,6 +64,10 @@ impl Access {
             return Err("the client's address is unknown; to allow changes, set Admin::token or \
                 serve the router with into_make_service_with_connect_info::<SocketAddr>()");
         }
+        // Every request through a reverse proxy on this machine has a loopback address.
+        if self.token.is_none() && !(self.hosts.is_empty() && self.origins.is_empty()) {
+            return Err("with further hosts or origins, changes need a token; set Admin::token");
+        }
         let is_ours = |origin: &str| {
             origin.split_once("://").is_some_and(|(_, origin)| origin.eq_ignore_ascii_case(host))
                 || self.origins.iter().any(|known| normalized(known) == normalized(origin))

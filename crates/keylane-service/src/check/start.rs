@@ -2,7 +2,7 @@
 //! a starting service use this.
 
 use std::collections::HashSet;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -12,6 +12,7 @@ use serde_json::json;
 
 use super::reader::{Ranges, Reader};
 use super::{Finding, threads};
+use crate::Error;
 use crate::launch::EnginePlan;
 use crate::source::Broker;
 
@@ -20,6 +21,9 @@ const NAMED_MAX: usize = 8;
 const LISTING_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a stop waits for the thread that looks up cleanup policies to close its client.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a start waits for the dead-letter topic's cleanup policy. It allows for a TLS handshake
+/// and a login, and is all that an unreachable broker adds to the start.
+const POLICY_TIMEOUT: Duration = Duration::from_secs(5);
 const FIX_FOR_COMPACTION: &str = "set its cleanup.policy to delete";
 
 /// Returns whether the topic is compacted. An error counts as `false`, because reading the policy
@@ -102,8 +106,8 @@ pub(super) fn positions(
     Ok(findings)
 }
 
-/// Logs the check's findings about start positions and compaction when a service starts, for users
-/// who skip the check.
+/// Repeats the check's findings about start positions and compaction when a service starts, for
+/// users who skip the check.
 pub(crate) struct StartReport {
     /// The topics for which this member has seen a committed offset.
     committed: HashSet<&'static str>,
@@ -121,32 +125,41 @@ impl Drop for StartReport {
 }
 
 impl StartReport {
-    /// Looks up the topics' cleanup policies on a thread, so that an unresponsive broker does not
-    /// delay the start.
-    pub(crate) fn new(broker: Option<&Arc<dyn Broker>>, plan: &EnginePlan) -> Self {
-        let mut lookup = None;
-        if let Some(broker) = broker.filter(|it| it.name().kind == "kafka").cloned() {
-            let (subscription, watch) = (plan.subscription.clone(), Arc::clone(&plan.watch));
-            let look_up = move || {
-                let Ok(mut client) = broker.client() else { return };
-                let mut is_compacted = |topic: &String| is_compacted(&mut *client, topic);
-                if let Some(topic) =
-                    subscription.dead_letter_topic.clone().filter(&mut is_compacted)
-                {
-                    log::error!("{}: {FIX_FOR_COMPACTION}", loses_letters(&topic));
-                }
-                let (topics, _) = broker.expand(&subscription, Instant::now() + LISTING_TIMEOUT);
-                topics
-                    .into_iter()
-                    .filter(is_compacted)
-                    .for_each(|topic| watch.set_compacted(topic));
-            };
-            match std::thread::Builder::new().name("keylane-topics".into()).spawn(look_up) {
-                Ok(thread) => lookup = Some(thread),
-                Err(error) => log::warn!("look up the topics' cleanup policies: {error}"),
+    /// Looks up the topics' cleanup policies on a thread, so that an unresponsive broker cannot
+    /// prevent the start. Fails if the dead-letter topic is compacted.
+    pub(crate) fn new(broker: Option<&Arc<dyn Broker>>, plan: &EnginePlan) -> Result<Self, Error> {
+        let mut report =
+            Self { committed: HashSet::new(), uncommitted: HashSet::new(), lookup: None };
+        let Some(broker) = broker.filter(|broker| broker.name().kind == "kafka").cloned() else {
+            return Ok(report);
+        };
+        let subscription = plan.subscription.clone();
+        let watch = Arc::clone(&plan.watch);
+        let (sender, verdict) = mpsc::channel();
+        let look_up = move || {
+            let Ok(mut client) = broker.client() else { return };
+            if let Some(topic) = &subscription.dead_letter_topic
+                && is_compacted(&mut *client, topic)
+            {
+                _ = sender.send(());
+                return;
             }
+            drop(sender);
+            let (topics, _) = broker.expand(&subscription, Instant::now() + LISTING_TIMEOUT);
+            for topic in topics.into_iter().filter(|topic| is_compacted(&mut *client, topic)) {
+                watch.set_compacted(topic);
+            }
+        };
+        let thread = std::thread::Builder::new().name("keylane-topics".into()).spawn(look_up);
+        let thread = thread.map_err(|error| Error::start("look up the cleanup policies", error))?;
+        report.lookup = Some(thread);
+        if let Some(topic) = &plan.subscription.dead_letter_topic
+            && verdict.recv_timeout(POLICY_TIMEOUT).is_ok()
+        {
+            let problem = format!("{}; {FIX_FOR_COMPACTION}", loses_letters(topic));
+            return Err(plan.settings.invalid("dead_letter_topic", problem));
         }
-        Self { committed: HashSet::new(), uncommitted: HashSet::new(), lookup }
+        Ok(report)
     }
 
     pub(crate) fn observe(&mut self, event: &SourceEvent) {

@@ -96,9 +96,9 @@ impl Plan {
         let state = StatePlan::new(state, (&settings, &subscription), broker, clients)?;
         let listeners = Listeners::read(&mut settings)?;
         let rules_file: Option<PathBuf> = settings.take("rules_file")?;
-        let levels = settings.take_unclaimed("level_on_stop")? != Some(false);
+        let levels = settings.take("level_on_stop")? != Some(false);
         let delay = read_delay(&mut settings)?;
-        let keeps_newest = settings.take_unclaimed("newest_per_key")? == Some(true);
+        let keeps_newest = settings.take("newest_per_key")? == Some(true);
         let is_state = keeps_newest.then(|| parts.is_state.unwrap_or_else(|| Box::new(|_| true)));
         let registry = schemas.open(&mut settings)?;
         let keys = KeySettings::read(&mut settings, barrier, registry.clone())?;
@@ -135,7 +135,7 @@ fn read_delay(settings: &mut Settings) -> Result<Option<Duration>, Error> {
     if settings.layer("delay").is_none() && !settings.is_off("delay") {
         return Ok(None);
     }
-    let delay = settings.take_unclaimed("delay")?;
+    let delay = settings.take("delay")?;
     Ok(delay.map(|Time(delay)| delay).filter(|delay| !delay.is_zero()))
 }
 

@@ -28,11 +28,6 @@ impl Proxies {
         Self::with_variables(settings, |name| std::env::var(name).ok())
     }
 
-    /// Like `read`, but uses no proxy if the program has claimed the setting `proxy` for itself.
-    pub fn read_unclaimed(settings: &mut Settings) -> Result<Self, Error> {
-        if settings.is_claimed("proxy") { Ok(Self::default()) } else { Self::read(settings) }
-    }
-
     fn with_variables(
         settings: &mut Settings,
         get: impl Fn(&str) -> Option<String>,

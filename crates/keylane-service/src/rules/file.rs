@@ -18,19 +18,14 @@ const LOCK_RETRY: Duration = Duration::from_millis(10);
 const LOCK_ATTEMPTS: u32 = 500;
 const CREATED: &str = "# Created by the admin API at ";
 
-pub(super) fn new_text() -> String {
-    format!("{CREATED}{:.3}\n", jiff::Timestamp::now())
-}
-
 pub(super) fn read(path: &Path) -> Result<String, String> {
-    text_file::read(path, Kind::Rules).map_err(|error| format!("read {}: {error}", path.display()))
-}
-
-/// Returns whether the file is missing from an existing folder. A missing folder or a dangling link
-/// indicates a wrong path instead.
-pub(super) fn is_missing(path: &Path) -> bool {
-    path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
-        && std::path::absolute(path).is_ok_and(|path| path.parent().is_some_and(Path::is_dir))
+    text_file::read(path, Kind::Rules).map_err(|error| {
+        let advice = match error.kind() {
+            io::ErrorKind::NotFound => "; if there are no rules yet, create it with `rules = []`",
+            _ => "",
+        };
+        format!("read {}: {error}{advice}", path.display())
+    })
 }
 
 pub(super) fn parse(text: &str, path: &Path) -> Result<Layer, Error> {
@@ -139,7 +134,7 @@ pub(super) struct Writer {
 
 impl Writer {
     pub(super) fn lock(path: &Path) -> io::Result<Self> {
-        let path = if is_missing(path) { std::path::absolute(path) } else { path.canonicalize() }?;
+        let path = path.canonicalize()?;
         if path.metadata().is_ok_and(|it| it.permissions().readonly()) {
             return Err(io::Error::other("the file is read-only"));
         }
@@ -158,9 +153,7 @@ impl Writer {
         Kind::Rules.check_size(text.len())?;
         let temporary = self.path.with_added_extension("new");
         let mut file = File::create(&temporary)?;
-        if !is_missing(&self.path) {
-            file.set_permissions(self.path.metadata()?.permissions())?;
-        }
+        file.set_permissions(self.path.metadata()?.permissions())?;
         file.write_all(text.as_bytes())?;
         file.sync_all()?;
         fs::rename(&temporary, &self.path)?;

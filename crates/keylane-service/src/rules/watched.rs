@@ -18,9 +18,6 @@ pub(super) struct Watched {
     latest: Version,
     /// Why the latest version could not be applied.
     pub(super) error: Option<String>,
-    /// Whether the file has ever existed. If it has and is now missing, a change must not create it
-    /// again, because the new file would lack the earlier rules.
-    has_existed: bool,
 }
 
 struct Version {
@@ -49,29 +46,20 @@ pub(super) fn emptied(path: &Path) -> String {
 }
 
 impl Watched {
-    /// Starts watching. `text` is the content that is already applied, or `None` if the file does
-    /// not exist yet.
-    pub(super) fn new(path: PathBuf, text: Option<String>) -> Self {
-        let has_existed = text.is_some();
+    /// Starts watching. `text` is the content that is already applied.
+    pub(super) fn new(path: PathBuf, text: String) -> Self {
         let latest = Version {
-            text: text.ok_or_else(String::new),
+            text: Ok(text),
             inode: inode(&path),
             is_replacement: false,
             reads: 0,
             is_settled: true,
         };
-        Self { path, latest, error: None, has_existed }
+        Self { path, latest, error: None }
     }
 
     pub(super) fn path(&self) -> &Path {
         &self.path
-    }
-
-    /// Reads the file. Returns `None` if it does not exist yet.
-    pub(super) fn read(&self) -> Result<Option<String>, String> {
-        (self.has_existed || !file::is_missing(&self.path))
-            .then(|| file::read(&self.path))
-            .transpose()
     }
 
     /// Reads the file. Returns a version that is stable and not [settled](Self::settle) yet.
@@ -79,12 +67,11 @@ impl Watched {
         // Read the inode before and after, so that a concurrent replacement cannot pair the old
         // text with the new inode.
         let before = inode(&self.path);
-        let text = self.read().transpose()?;
+        let text = file::read(&self.path);
         let inode = inode(&self.path);
         if inode != before {
             return None;
         }
-        self.has_existed |= text.is_ok();
         if text != self.latest.text {
             let is_replacement = self.latest.inode.is_some() && inode != self.latest.inode;
             self.latest = Version { text, inode, is_replacement, reads: 0, is_settled: false };

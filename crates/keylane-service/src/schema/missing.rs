@@ -14,7 +14,7 @@ pub(crate) enum SchemaRegistry {}
 
 impl SchemaRegistry {
     pub(crate) fn from_settings(settings: &mut Settings) -> Result<Option<Self>, Error> {
-        match settings.take_unclaimed::<serde::de::IgnoredAny>("schema_registry")? {
+        match settings.take::<serde::de::IgnoredAny>("schema_registry")? {
             Some(_) if !settings.is_off("schema_registry") => {
                 let problem = "this program was built without the feature schemas";
                 Err(settings.invalid("schema_registry", problem))

@@ -22,8 +22,20 @@ pub(super) struct Node {
     /// The value's precedence. For a table, this is the highest layer among its values.
     pub(super) layer: Layer,
     pub(super) origin: Arc<str>,
-    /// The original text of a decimal number in a file, because the key `1.10` differs from `1.1`.
-    pub(super) spelling: Option<Arc<str>>,
+    pub(super) spelling: Spelling,
+}
+
+/// How a value reads as text. TOML drops a number's spelling, but the name `1.10` is not `1.1`.
+#[derive(Clone, Default)]
+pub(super) enum Spelling {
+    /// The content is what was written.
+    #[default]
+    Same,
+    /// The number stands for this text, as it was written.
+    Written(Arc<str>),
+    /// The number is refused as text. Earlier releases read the group `2024.10` as `2024.1` and
+    /// stored its offsets there, so either reading could select the wrong group.
+    Ambiguous,
 }
 
 #[derive(Clone)]
@@ -81,24 +93,34 @@ impl Node {
                 let entries = item.as_table_like().into_iter().flat_map(|table| table.iter());
                 let entry = |(name, item): (&str, &Item)| {
                     let mut node = child(item);
-                    // Keep a number's original text only in settings that are compared with message
-                    // contents. Elsewhere that would break compatibility: the group `2024.10` has
-                    // always been read as `2024.1`, and its offsets are stored under that name.
                     let is_of_message = matches!(name, "key" | "tenant" | "tenants" | "values");
-                    node.spelling = node.spelling.filter(|_| is_of_message);
+                    if !is_of_message && matches!(node.spelling, Spelling::Written(_)) {
+                        node.spelling = Spelling::Ambiguous;
+                    }
                     (name.to_owned(), node)
                 };
                 Content::Table(entries.map(entry).collect())
             }
         };
-        let spelling = item.span().filter(|_| item.is_float()).and_then(|span| text.get(span));
-        let spelling = spelling.map(Arc::from);
+        let written = item.span().and_then(|span| text.get(span));
+        let spelling = match (&content, written) {
+            (Content::Bare(number), Some(written)) if number != written => match item.is_float() {
+                true => Spelling::Written(written.into()),
+                false => Spelling::Ambiguous,
+            },
+            _ => Spelling::Same,
+        };
         Self { content, layer: Layer::File, origin: origin(item).into(), spelling }
     }
 
     /// Returns a node with this content, and with the layer and origin of `self`.
     pub(super) fn with(&self, content: Content) -> Self {
-        Self { content, layer: self.layer, origin: Arc::clone(&self.origin), spelling: None }
+        Self {
+            content,
+            layer: self.layer,
+            origin: Arc::clone(&self.origin),
+            spelling: Spelling::Same,
+        }
     }
 
     /// Parses a variable's value as a JSON array or object. Returns `None` if it is neither.
@@ -168,15 +190,16 @@ impl Node {
         }
     }
 
-    /// Removes a value, and the tables that this leaves empty.
-    pub(super) fn prune(&mut self, path: &[&str]) {
-        self.remove(path);
+    /// Removes a value, and the tables that this leaves empty. Returns whether anything was removed.
+    pub(super) fn prune(&mut self, path: &[&str]) -> bool {
+        let mut is_changed = self.remove(path).is_some();
         for end in (1..path.len()).rev() {
             let content = self.get(&path[..end]).map(|node| &node.content);
             if matches!(content, Some(Content::Table(table)) if table.is_empty()) {
-                self.remove(&path[..end]);
+                is_changed |= self.remove(&path[..end]).is_some();
             }
         }
+        is_changed
     }
 
     pub(super) fn is_false(&self) -> bool {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde::de::value::{MapAccessDeserializer, StrDeserializer};
 use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Unexpected, Visitor};
 
-use super::node::{Content, Node};
+use super::node::{Content, Node, Spelling};
 
 const PER_SECOND: &str = "per_second";
 
@@ -111,7 +111,15 @@ impl<'a> Reader<'a> {
 
     fn string<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Invalid> {
         let text = self.text(&visitor)?;
-        visitor.visit_str(self.0.spelling.as_deref().unwrap_or(text))
+        match &self.0.spelling {
+            Spelling::Same => visitor.visit_str(text),
+            Spelling::Written(written) => visitor.visit_str(written),
+            // The error omits the value, which may be a secret.
+            Spelling::Ambiguous => Err(de::Error::custom(
+                "expected text, so put the value that you mean in quotes; without them, a number \
+                 such as 2024.10 loses its spelling, and earlier releases used 2024.1",
+            )),
+        }
     }
 }
 
@@ -175,6 +183,7 @@ impl<'de> Deserializer<'de> for Reader<'_> {
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Invalid> {
         let items = match (&self.0.content, self.0.expanded()) {
             (Content::Quoted(_), _) => vec![self.0.clone()],
+            _ if !matches!(self.0.spelling, Spelling::Same) => vec![self.0.clone()],
             (Content::Bare(_), None) => {
                 let item = |text: &str| self.0.with(Content::Bare(text.trim().to_owned()));
                 self.text(&visitor)?.split(',').map(item).collect()

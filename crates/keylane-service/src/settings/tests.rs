@@ -109,3 +109,42 @@ fn only_what_was_not_taken_is_left_and_service_links_are_ignored() {
     settings.take::<String>("db.url").unwrap();
     assert_eq!(settings.rest::<Own>(|_| true).unwrap(), Own { size: Some(1), ..Own::default() });
 }
+
+#[test]
+fn a_setting_that_was_taken_still_reaches_a_reader_that_knows_it() {
+    let mut settings = variables(&[("APP_SIZE", "7"), ("APP_POOL", "8")]).unwrap();
+    assert_eq!(settings.take("size").unwrap(), Some(7));
+    assert_eq!(settings.take("pool").unwrap(), Some(8));
+    assert_eq!(settings.rest::<Own>(|_| true).unwrap(), Own { size: Some(7), ..Own::default() });
+}
+
+#[test]
+fn a_number_is_text_only_if_it_keeps_its_spelling() {
+    let file = |value: &str| Settings::new().toml(&format!("group = {value}"), "app.toml").unwrap();
+    for value in ["2024", "2024.1", "-7", "'2024.10'"] {
+        let expected = value.trim_matches('\'').to_owned();
+        assert_eq!(file(value).take("group").unwrap(), Some(expected.clone()));
+        assert_eq!(file(value).take("group").unwrap(), Some(vec![expected]));
+    }
+    for value in ["2024.10", "1.0", "1e3", "1_000", "0x10", "+7"] {
+        let as_text = file(value).take::<String>("group").unwrap_err().to_string();
+        let as_list = file(value).take::<Vec<String>>("group").unwrap_err().to_string();
+        assert!(as_text.starts_with("setting group, from app.toml line 1: "), "{as_text}");
+        assert!(as_text.contains("in quotes") && as_list.contains("in quotes"), "{as_list}");
+        assert!(file(value).take::<f64>("group").unwrap().is_some());
+    }
+    assert_eq!(file("1_000").take("group").unwrap(), Some(vec![1_000]));
+    assert_eq!(file("1.0").set("group", "a", "--group").take("group").unwrap(), Some('a'));
+}
+
+#[test]
+fn a_file_may_be_utf_16_but_not_huge() {
+    let path = tempfile::NamedTempFile::new().unwrap();
+    let text = "\u{feff}text = 'Zo\u{eb}'\r\n".encode_utf16().flat_map(u16::to_le_bytes);
+    std::fs::write(&path, Vec::from_iter(text)).unwrap();
+    let text = Settings::new().file(&path).unwrap().take::<String>("text").unwrap();
+    assert_eq!(text.as_deref(), Some("Zo\u{eb}"));
+    path.as_file().set_len(100 << 20).unwrap();
+    let error = Settings::new().file(&path).unwrap_err().to_string();
+    assert!(error.ends_with("the file exceeds the limit of 4 MiB"), "{error}");
+}

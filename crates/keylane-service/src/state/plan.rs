@@ -38,11 +38,11 @@ impl StateSettings {
         settings: &mut Settings,
         subscription: &mut Subscription,
     ) -> Result<Option<Self>, Error> {
-        let topic: Option<String> = settings.take_unclaimed("state_topic")?;
-        let wait_max: Option<Time> = settings.take_unclaimed("state_wait_max")?;
-        let max_age: Option<Time> = settings.take_unclaimed("handover_max_age")?;
-        let total: Option<RateSpec> = settings.take_unclaimed("group_rate_limit")?;
-        let tenant: Option<RateSpec> = settings.take_unclaimed("group_tenant_rate_limit")?;
+        let topic: Option<String> = settings.take("state_topic")?;
+        let wait_max: Option<Time> = settings.take("state_wait_max")?;
+        let max_age: Option<Time> = settings.take("handover_max_age")?;
+        let total: Option<RateSpec> = settings.take("group_rate_limit")?;
+        let tenant: Option<RateSpec> = settings.take("group_tenant_rate_limit")?;
         for (name, rate) in [("group_rate_limit", total), ("group_tenant_rate_limit", tenant)] {
             GroupLimit::Total(rate).check().map_err(|problem| settings.invalid(name, problem))?;
             if rate.is_some() && topic.is_none() {

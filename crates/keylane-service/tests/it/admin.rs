@@ -159,13 +159,12 @@ fn a_dry_run_works_on_a_paused_partition_and_on_an_empty_one() {
 
 #[test]
 fn host_origin_type_and_size_are_checked() {
-    let member = start(&Topic::new(), &[("admin.hosts", "hooks.internal")]);
+    let member = start(&Topic::new(), &[]);
     let post = |headers: &[_]| request(member.address(), "/resume", headers, Some("{}")).status;
     let own = format!("http://{}", member.address());
     for (header, status) in [
         (("host", "localhost:1"), 204),
         (("host", "[::1]:1"), 204),
-        (("host", "Hooks.Internal"), 204),
         (("origin", &own), 204),
         (("sec-fetch-site", "same-origin"), 204),
         (("host", "other.invalid"), 403),
@@ -254,6 +253,29 @@ fn the_routers_serve_a_plain_consumer_in_the_programs_own_server() {
 }
 
 #[test]
+fn a_mounted_api_behind_a_proxy_accepts_changes_only_with_a_token() {
+    let member = start(&Topic::new(), &[]);
+    let pause = |admin: Admin| {
+        let listener = RUNTIME.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+        let address = listener.local_addr().unwrap();
+        let service = admin.router().into_make_service_with_connect_info::<SocketAddr>();
+        let server = RUNTIME.spawn(axum::serve(listener, service).into_future());
+        let headers = [("authorization", "Bearer t")];
+        let read = request(address, "/status", &headers, None).status;
+        let change = request(address, "/pause", &headers, Some("{}")).status;
+        server.abort();
+        [read, change]
+    };
+    let admin = member.0.admin();
+    let by_origin = admin.clone().allow_origin("https://ops.example.com");
+    for admin in [by_origin, admin.clone().allow_host("ops.example.com")] {
+        assert_eq!(pause(admin.clone()), [200, 403]);
+        assert_eq!(pause(admin.token("t")), [200, 204]);
+    }
+    member.stop();
+}
+
+#[test]
 fn a_change_needs_a_token_or_the_clients_address() {
     let member = start(&Topic::new(), &[]);
     let pause = |admin: Admin| {
@@ -335,7 +357,7 @@ fn a_page_behind_a_reverse_proxy_needs_its_origin_in_the_settings() {
         request(
             member.address(),
             "/resume",
-            &[("origin", origin), ("sec-fetch-site", site)],
+            &[("origin", origin), ("sec-fetch-site", site), ("authorization", "Bearer t")],
             Some("{}"),
         )
     };
@@ -344,7 +366,11 @@ fn a_page_behind_a_reverse_proxy_needs_its_origin_in_the_settings() {
     assert!(refused.status == 403 && refused.text.contains("admin.origins"), "{}", refused.text);
     member.stop();
 
-    let member = start(&Topic::new(), &[("admin.origins", "https://Ops.example.com:443/")]);
+    let origins = ("admin.origins", "https://Ops.example.com:443/");
+    let all = [origins, ("admin.hosts", "hooks.internal"), ("admin.token", "t")];
+    let member = start(&Topic::new(), &all);
+    let by_name = [("host", "Hooks.Internal"), ("authorization", "Bearer t")];
+    assert_eq!(request(member.address(), "/resume", &by_name, Some("{}")).status, 204);
     for (origin, site, status) in [
         ("https://ops.example.com", "same-origin", 204),
         ("https://ops.example.com", "cross-site", 403),

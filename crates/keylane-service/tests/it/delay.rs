@@ -90,18 +90,29 @@ fn the_check_samples_messages_that_are_not_due() {
 }
 
 #[test]
-fn the_delay_can_be_off_or_the_programs_own_and_needs_a_unit() {
-    let mut claimed = settings(&[DELAY]);
-    claimed.take::<String>("delay").unwrap();
-    let off = ["false", "off", "0s"].map(|value| settings(&[("delay", value)]));
-    for settings in off.into_iter().chain([claimed]) {
+fn settings_that_the_program_has_read_still_apply() {
+    let mut settings = settings(&[DELAY, ("concurrency_limit", "3")]);
+    assert_eq!(settings.take::<String>("delay").unwrap().as_deref(), Some("1h"));
+    assert_eq!(settings.take("concurrency_limit").unwrap(), Some(3));
+    let topic = Topic::new();
+    send(&topic, 100, 0);
+    let service = Service::new(settings).source(topic.script.source());
+    let member = Member::start(service.run((), async |_, _| Outcome::Done));
+    assert_eq!(member.metrics().flow.concurrency_limit, Some(3));
+    await_gauges(&member, 100, 100);
+    assert_eq!(member.metrics().delivered, 0);
+}
+
+#[test]
+fn the_delay_can_be_off_and_needs_a_unit() {
+    for settings in ["false", "off", "0s"].map(|value| settings(&[("delay", value)])) {
         let topic = Topic::new();
         send(&topic, 1, 0);
         let service = Service::new(settings).source(topic.script.source());
         let member = Member::start(service.run((), async |_, _| Outcome::Done));
         until("the call", || member.metrics().succeeded == 1);
     }
-    for value in ["60", "-1s", "true"] {
+    for value in ["60", "-1s", "true", "5M"] {
         let launch = Topic::new().service(&[("delay", value)]).run((), async |_, _| Outcome::Done);
         let error = try_start(launch).unwrap_err().to_string();
         assert!(error.contains("setting delay") && error.contains("not a duration"), "{error}");

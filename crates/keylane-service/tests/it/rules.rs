@@ -232,45 +232,47 @@ fn a_tenants_rule_covers_all_of_its_keys_and_shows_in_the_status() {
 }
 
 #[test]
-fn a_file_that_a_new_member_creates_takes_no_rules_from_the_others() {
+fn a_missing_file_prevents_the_start_and_is_not_created_by_a_change() {
     let file = RulesFile::new(PAUSE_A);
     let running = file.start(&Topic::new());
     fs::remove_file(&file.path).unwrap();
-    let [new, peer] = [(); 2].map(|()| file.start(&Topic::new()));
-    assert_eq!(new.post("/rules/remove", json!({ "id": "p" })).summary(), "404 no_rule");
-    let add = |member: &Member, id| {
-        member.post("/rules/add", json!({ "id": id, "key": id, "action": "pause" })).summary()
-    };
-    assert_eq!(add(&running, "q"), "200 durable=false");
+    let refused = try_start(file.launch(&Topic::new(), &[])).unwrap_err();
+    assert!(refused.is_settings() && refused.to_string().contains("`rules = []`"), "{refused}");
+    let rule = json!({ "id": "q", "key": "q", "action": "pause" });
+    assert_eq!(running.post("/rules/add", rule).summary(), "200 durable=false");
     assert!(!file.path.exists());
-    assert_eq!((rules(&running), rules(&new)), (json!([["p", true], ["q", false]]), json!([])));
-    assert_eq!(new.get("/rules")["rules_file"]["error"], Value::Null);
-    assert_eq!(add(&new, "r"), "200 durable=true");
-    until("the new file", || rules(&peer) == json!([["r", true]]));
-    let error = || running.get("/rules")["rules_file"]["error"].to_string();
-    until("the problem", || error().contains("was created anew"));
-    assert_eq!(add(&running, "s"), "200 durable=false");
-    assert_eq!(rules(&running), json!([["p", true], ["q", false], ["s", false]]));
-
-    file.write(&format!("{}{PAUSE_A}", file.text()));
-    until("the restored rule", || error() == "null");
-    assert_eq!(new.post("/rules/remove", json!({ "id": "p" })).summary(), "200 durable=true");
-    until("its removal", || rules(&running) == json!([["r", true], ["q", false], ["s", false]]));
-    _ = [running, new, peer].map(Member::stop);
+    assert_eq!(rules(&running), json!([["p", true], ["q", false]]));
+    running.stop();
 }
 
 #[test]
-fn a_new_file_drops_the_limits_of_a_deleted_one_only_without_its_first_line() {
-    let file = RulesFile::new("limits.concurrency_limit = 3");
-    let running = file.start(&Topic::new());
-    fs::remove_file(&file.path).unwrap();
-    let new = file.start(&Topic::new());
-    new.post("/limit", json!({ "rate_limit": { "per_second": 5 } }));
-    until("the problem", || running.get("/health").to_string().contains("was created anew"));
-    assert_eq!(running.metrics().flow.concurrency_limit, Some(3));
-    file.write(file.text().split_once('\n').unwrap().1);
-    until("the new limits", || running.metrics().flow.concurrency_limit == Some(1_000));
-    _ = [running, new].map(Member::stop);
+fn a_file_that_an_earlier_release_creates_anew_drops_rules_only_without_its_first_line() {
+    const CREATED: &str = "# Created by the admin API at 2026-03-01T14:30:00.000Z\n";
+    const LIMIT: &str = "limits.concurrency_limit = 3\n";
+    for (before, after) in [(PAUSE_A, LIMIT), (LIMIT, PAUSE_A)] {
+        let file = RulesFile::new(before);
+        let member = file.start(&Topic::new());
+        let controls = || (rules(&member), member.metrics().flow.concurrency_limit);
+        let earlier = controls();
+        file.write(&format!("{CREATED}{after}"));
+        until("the problem", || member.get("/health").to_string().contains("was created anew"));
+        assert_eq!(controls(), earlier);
+        file.write(after);
+        until("the new version", || controls().0 != earlier.0 && controls().1 != earlier.1);
+        member.stop();
+    }
+}
+
+#[test]
+fn the_file_has_a_size_limit_that_no_change_can_exceed() {
+    let file = RulesFile::new(&format!("#{}\n", " ".repeat((8 << 20) - 2)));
+    let member = file.start(&Topic::new());
+    let response = member.post("/rules/add", json!({ "key": "a", "action": "pause" })).json();
+    assert!(response["durable"] == false && response["why"].to_string().contains("limit of 8 MiB"));
+    member.stop();
+    file.write(&format!("{}\n", file.text()));
+    let refused = try_start(file.launch(&Topic::new(), &[])).unwrap_err();
+    assert!(refused.to_string().ends_with("exceeds the limit of 8 MiB"), "{refused}");
 }
 
 #[test]

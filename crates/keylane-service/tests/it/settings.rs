@@ -86,6 +86,8 @@ fn an_invalid_setting_is_named_with_its_origin() {
         (&[("tenants.weight", "0"), ("tenants.by_topic", "true")], "setting tenants.weight, from"),
         (&[("admin.token", " ")], "setting admin.token, from the test: a token is"),
         (&[("admin.origins", "ops.example.com")], "is not an origin"),
+        (&[("admin.origins", "https://ops.example.com")], "requires admin.token"),
+        (&[("admin.hosts", "ops.example.com")], "requires admin.token"),
         (&[("key_field", "[]")], "the list is empty"),
         (&[("barrier.field", "/op")], "set values"),
         (&[("log.fsync", "often")], "every_batch or never"),
@@ -190,8 +192,7 @@ fn kafka_options_reach_the_builders() {
         ("topic", "false"),
         ("kafka.topic_pattern", "orders-.*"),
         ("kafka.metadata_max", "1Ki"),
-        ("kafka.commit_topic_ids", "on"),
-        ("kafka.dead_letters.whole_only", "true"),
+        ("kafka.dead_letters.retry_topic", "on"),
         ("kafka.dead_letters.close_timeout", "100ms"),
     ];
     assert_eq!(on_broker("kafka", &valid, 0), Ok(Vec::new()));

@@ -35,20 +35,6 @@ fn switches_sizes_and_rates_have_their_usual_spellings() {
 }
 
 #[test]
-fn a_program_keeps_its_own_settings_of_the_services_newer_names() {
-    let topic = Topic::new();
-    let mut own = settings(&[("check", "true"), ("barrier.height", "2"), ("unique_keys", "a,b")]);
-    for name in ["check", "barrier.height", "unique_keys"] {
-        assert!(own.take::<String>(name).unwrap().is_some());
-    }
-    let service = keylane_service::Service::new(own).source(topic.script.source());
-    let member = Member::start(service.run((), async |_, _| Outcome::Done));
-    topic.send("a", "");
-    until("the call", || member.metrics().succeeded == 1);
-    member.stop();
-}
-
-#[test]
 fn json_may_start_with_a_byte_order_mark() {
     let (topic, seen) = (Topic::new(), Seen::default());
     topic.send("other", "\u{feff}{\"id\": \"a\"}");

@@ -190,6 +190,9 @@ fn invalid_routes_filters_and_connection_settings_are_named() {
     let route = "[routes.a]\nto = 'URL/hunter2'\n";
     for (options, settings, expected) in [
         ("--to URL --path /{id}", "", "--path: can contain only"),
+        ("--to URL/{id}", "", "only in the setting path"),
+        ("--to URL?id={key}", "", "only in the setting path"),
+        ("--to URL/{key}", "", "only in the setting path"),
         ("--to URL --path /{key} --batch 2", "", "{key} conflicts with batch"),
         ("--to URL --path /{tenant}", "", "setting tenant_field"),
         ("--to URL --batch-bytes-max 1kB", "", "needs batch"),

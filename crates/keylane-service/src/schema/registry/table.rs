@@ -40,14 +40,11 @@ pub(super) struct Table {
 
 /// Returns the client, and whether keys have schemas.
 pub(super) fn read(settings: &mut Settings) -> Result<Option<(Client, bool)>, Error> {
-    // The registry is off if the setting is `false`, or if the program has claimed the name for
-    // itself.
-    let is_claimed = settings.is_claimed("schema_registry");
-    let table: Option<Table> = settings.take_unclaimed("schema_registry")?;
-    if is_claimed || settings.is_off("schema_registry") {
+    let table: Option<Table> = settings.take("schema_registry")?;
+    if settings.is_off("schema_registry") {
         return Ok(None);
     }
-    let proxies = Proxies::read_unclaimed(settings)?;
+    let proxies = Proxies::read(settings)?;
     let lines = properties::lines(settings);
     let Some(mut table) = table else {
         // Earlier releases ignored these properties, so an error in them must not prevent startup.

@@ -66,6 +66,7 @@ pub(super) fn operator(broker: &Broker, group: &str) -> Operator {
 fn run(table: &str, tenant_field: &str, way: Way) {
     let (broker, folder) = (&Broker::default(), tempfile::tempdir().unwrap());
     let file = folder.path().join("rules.toml");
+    std::fs::write(&file, "rules = []").unwrap();
     let mut settings = [&STUCK[..], &[("tenant_field", tenant_field)]].concat();
     settings.extend(
         matches!(way, Way::HttpToProcess | Way::HttpToFile).then_some(("state_topic", "false")),

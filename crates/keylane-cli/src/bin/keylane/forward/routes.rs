@@ -187,14 +187,10 @@ impl Routes {
             return Err(settings.invalid("batch_bytes_max", "needs batch"));
         }
         let invalid = |name, problem| settings.invalid(&[prefix, name].concat(), problem);
-        if Variable::occurs_in(to) {
-            let error = invalid("to", "placeholders are replaced only in the setting path");
-            // A placeholder in `to` is an error, except on the default route. For compatibility,
-            // that route only logs a warning, and sends the braces literally.
-            if name != DEFAULT {
-                return Err(error);
-            }
-            log::warn!("{error}");
+        // A query may have literal braces, for example around JSON.
+        let before_query = to.split_once('?').map_or(to, |(start, _)| start);
+        if before_query.contains('{') || Variable::occurs_in(to) {
+            return Err(invalid("to", "placeholders are replaced only in the setting path"));
         }
         let url = Url::parse(to).map_err(|problem| invalid("to", problem))?;
         let path = path.map(Template::parse).transpose().map_err(|it| invalid("path", it))?;
