@@ -19,6 +19,8 @@
 include!(concat!(env!("OUT_DIR"), "/engine/lib.rs"));
 
 #[cfg(all(feature = "sim", not(feature = "models")))]
+mod allowance;
+#[cfg(all(feature = "sim", not(feature = "models")))]
 pub mod downstream;
 pub mod fault;
 #[cfg(all(feature = "sim", not(feature = "models")))]

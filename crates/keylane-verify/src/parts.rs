@@ -88,7 +88,7 @@ impl<S: Source> Inline<S> {
             shards,
             flow,
             in_flight_max,
-            in_flight_is_explicit: in_flight.is_some(),
+            has_in_flight_max: in_flight.is_some(),
             in_flight_bytes_max: usize::MAX >> 1,
             span_max: u64::MAX,
             channel_capacity: (2 * in_flight_max / shards).max(1_024),

@@ -5,6 +5,7 @@ use std::marker::PhantomData;
 
 use keylane_source::DeadLetterSink;
 
+use self::protections::Protections;
 use crate::config::Config;
 #[cfg(doc)]
 use crate::{Consumer, Mode};
@@ -16,6 +17,7 @@ mod flow;
 mod keys;
 #[cfg(feature = "serde")]
 mod options;
+mod protections;
 mod tuning;
 
 #[cfg(feature = "serde")]
@@ -39,6 +41,7 @@ pub struct ConsumerBuilder<S, M = ByKey> {
     /// If set, overrides the async listener's own `open_max`.
     open_max: Option<std::num::NonZeroUsize>,
     sink: Option<Box<dyn DeadLetterSink>>,
+    protections: Protections,
     mode: PhantomData<M>,
 }
 

@@ -146,14 +146,10 @@ pub(crate) struct Config {
     pub(crate) fetch_max: usize,
     pub(crate) fetch_bytes_max: usize,
     pub(crate) in_flight_max: usize,
-    /// Whether `in_flight_max` was set explicitly. In contrast, `in_flight_is_explicit` is also
-    /// true if only `queue_in_flight_max` was set.
     pub(crate) has_in_flight_max: bool,
     pub(crate) in_flight_bytes_max: usize,
     pub(crate) queue_in_flight_max: Option<usize>,
     pub(crate) span_max: u64,
-    pub(crate) in_flight_is_explicit: bool,
-    pub(crate) span_is_explicit: bool,
     /// The spill file's directory and maximum size in bytes. `None` disables spilling.
     pub(crate) spill: Option<(PathBuf, u64)>,
     pub(crate) metadata_by_key: Option<bool>,
@@ -225,8 +221,6 @@ impl Default for Config {
             in_flight_bytes_max: 64 << 20,
             queue_in_flight_max: None,
             span_max: 100_000,
-            in_flight_is_explicit: false,
-            span_is_explicit: false,
             spill: None,
             metadata_by_key: None,
             route_version: None,
@@ -346,7 +340,7 @@ impl Config {
         }
         self.check_key_options()?;
         self.check_newest_per_key(one_lane)?;
-        self.tenants.iter().try_for_each(|tenants| tenants.limits.check())?;
+        self.check_tenants()?;
         Rule::check_all(&self.rules, self, has_sink)?;
         self.flow.check(&self.failure)?;
         self.failure.check(has_sink)
@@ -413,7 +407,7 @@ impl Config {
 
     /// Returns whether parked messages are excluded from the in-flight count.
     pub(crate) fn parks(&self) -> bool {
-        self.mode == Mode::KeySharded && (!self.in_flight_is_explicit || self.spill.is_some())
+        self.mode == Mode::KeySharded
     }
 
     /// Recomputes the defaults that depend on `shards`, `batch_max` and the byte budget.

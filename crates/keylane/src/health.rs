@@ -131,7 +131,7 @@ pub enum ProblemKind {
     Retention,
     /// The adaptive concurrency limit has kept messages waiting for ten seconds.
     AdaptiveLimit,
-    /// More than 1 % of the messages are rejected and dead-lettered.
+    /// More than 1 % of the messages are given up as rejected, malformed or unroutable.
     Rejections,
     /// A revoked queue has waited for its levelling, calls or hooks for ten seconds, or for
     /// `stall_after` if that is shorter. The queue's next owner cannot start meanwhile. This is

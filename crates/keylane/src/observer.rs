@@ -158,7 +158,8 @@ pub enum Event {
     /// The circuit breaker has closed: a call succeeded, or no message is left.
     #[non_exhaustive]
     BreakerClosed { open_for: Duration },
-    /// The circuit breaker has exceeded its `open_time_max`: the failure policy applies again.
+    /// The circuit breaker has exceeded its `open_time_max`, or the dead-letter budget was lifted: the
+    /// failure policy applies again.
     #[non_exhaustive]
     BreakerExpired { open_for: Duration },
     /// A tenant's circuit breaker has opened.

@@ -13,8 +13,8 @@ const SEEDS: u64 = 1_000;
 /// The number of seeds with incidents in the short form. The first seeds select the fixed
 /// scenarios.
 const INCIDENT_SEEDS: u64 = 200;
-/// The number of histories of up to four steps, which take about 15 s on one core.
-const HISTORIES: u64 = 58_800;
+/// The number of histories of up to four steps, which take about 30 s on one core.
+const HISTORIES: u64 = 112_320;
 /// The number of seeds on which the release check compares the engine with the plain task-per-key
 /// loop.
 const RELEASE_LOOP_SEEDS: u64 = 200;

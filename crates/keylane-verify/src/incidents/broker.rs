@@ -69,7 +69,7 @@ impl Connection {
         is_assigned: impl Fn(u32) -> bool,
     ) -> Self {
         let cursor = |index| Cursor {
-            queue: QueueId::new("incidents", index),
+            queue: QueueId::new(["incidents", "other"][scenario.topic_of(index)], index),
             next: None,
             is_paused: false,
             is_assigned: is_assigned(index),

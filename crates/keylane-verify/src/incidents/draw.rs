@@ -37,6 +37,8 @@ impl Scenario {
             product,
             kind,
             queues: random.pick(&[1, 2, 4]),
+            has_two_topics: false,
+            has_route_by: false,
             has_metadata: random.chance(0.8),
             tenants: random.pick(&[0, 1, 5, 20, 20, 500, 10_000]),
             is_skewed: random.chance(0.7),
@@ -82,6 +84,7 @@ impl Scenario {
             scenario.make_outage_gradual(flaky, variant.pick(&[7, 15, 25]) * SECOND);
         }
         scenario.vary_refusals(&mut Random::new(seed ^ 0x0DEC));
+        scenario.vary_topics(&mut Random::new(seed ^ 0x0707));
         let ends = scenario.incidents.iter().map(|incident| match incident.time.end {
             NEVER => incident.time.start + 20 * SECOND,
             end => end,
@@ -105,6 +108,21 @@ impl Scenario {
             if random.chance(0.6) {
                 incident.what = random.pick(&others);
             }
+        }
+    }
+
+    /// Draws whether there are two topics, and whether a lone outage affects only one of them. Such
+    /// an outage outlasts `give_up_after`.
+    fn vary_topics(&mut self, random: &mut Random) {
+        self.has_two_topics = self.queues > 1 && random.chance(0.4);
+        if let [only @ Incident { what: What::Fails | What::Unavailable(None), who: Who::All, .. }] =
+            &mut self.incidents[..]
+            && self.has_two_topics
+            && self.rate >= 2.0
+        {
+            only.who = Who::OtherTopic;
+            only.time.end = only.time.start + 90 * SECOND;
+            self.options = Some(|config| config.failure.give_up_after = Some(45 * SECOND));
         }
     }
 

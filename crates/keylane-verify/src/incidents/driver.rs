@@ -8,11 +8,13 @@ use keylane_source::Message;
 use parking_lot::Mutex;
 
 use super::broker::{Connection, Storage};
+use super::judge::BURST;
 use super::options::Options;
 use super::receiver::Receiver;
 use super::sample::Sample;
 use super::scenario::{Incident, SECOND, Scenario, What, Who};
 use super::world::{EPOCH, SharedWorld, World};
+use crate::allowance::Allowance;
 use crate::config::{Effect, Rule, Subject};
 use crate::health::ProblemKind;
 use crate::pipeline::pull::crashes::{Isolation, MarkStore};
@@ -139,6 +141,7 @@ impl Driver {
         }
         let mut world = self.world.0.lock();
         world.starts.push(now);
+        world.allowance = Some(Allowance::new(BURST));
         world.is_aborting = false;
         world.lease = None;
         world.known_slow.clear();
@@ -217,13 +220,18 @@ impl Driver {
         let Some(Process { group, .. }) = &mut self.process else { return };
         let sample = Sample::take(&group.member(0).parts.source_loop, self.start, now);
         // The operator lifts the budget once health names that command, and the causes are gone.
-        let is_over = |incident: &Incident| incident.is_permanent() || incident.time.end <= now;
+        let is_over = |incident: &Incident| {
+            incident.time.end <= now
+                || (incident.is_permanent() && incident.what != What::Undecodable)
+        };
         if sample.has(ProblemKind::DeadLetterBudget)
-            && self.scenario.has(|incident| matches!(incident.what, What::Invalid { .. }))
+            && self.scenario.exceeds_the_budget()
             && self.scenario.incidents.iter().all(is_over)
         {
             let keys = group.member(0).parts.source_loop.lift_budget();
-            self.world.0.lock().note(format!("the operator lifts the budget: {keys:?}"));
+            let world = &mut *self.world.0.lock();
+            world.allowance = None;
+            world.note(format!("the operator lifts the budget: {keys:?}"));
         }
         self.world.0.lock().samples.push(sample);
     }

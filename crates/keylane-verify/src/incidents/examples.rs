@@ -42,6 +42,11 @@ const EXAMPLES: &[fn() -> Scenario] = &[
     invalid_messages_on_every_key,
     rejected_messages_on_every_key,
     invalid_run_beside_healthy_traffic,
+    routing_field_is_renamed,
+    release_finds_half_invalid,
+    permanent_fault_pauses_beside_a_backlog,
+    one_topic_fails,
+    one_topic_is_unavailable,
 ];
 
 /// Returns the fixed scenario of this seed, if it has one. The fixed scenarios are numbered from 1.
@@ -54,6 +59,8 @@ pub(super) fn service(incidents: impl IntoIterator<Item = Incident>) -> Scenario
         product: Product::Service,
         kind: Kind::AsyncEach,
         queues: 2,
+        has_two_topics: false,
+        has_route_by: false,
         has_metadata: true,
         tenants: 0,
         is_skewed: false,
@@ -252,10 +259,46 @@ fn rejected_messages_on_every_key() -> Scenario {
     Scenario { has_decodable: true, keys: 20, ..forwarder(incidents) }
 }
 
-/// A thousand undecodable messages share one lane. Without `decodable`, only the successes of the
-/// other keys can release them.
+/// A thousand undecodable messages share one lane. Without `decodable`, the successes of the other
+/// keys release only some of them.
 fn invalid_run_beside_healthy_traffic() -> Scenario {
     service([Incident::new(What::Undecodable, Who::All, 10..45)])
+}
+
+fn routing_field_is_renamed() -> Scenario {
+    Scenario {
+        has_route_by: true,
+        options: Some(|config| config.failure.give_up_after = Some(10 * SECOND)),
+        ..service([Incident::new(What::Undecodable, Who::All, 5..40)])
+    }
+}
+
+fn release_finds_half_invalid() -> Scenario {
+    service([Incident::new(What::LacksColumn, Who::Keys(2), 10..40)])
+}
+
+fn permanent_fault_pauses_beside_a_backlog() -> Scenario {
+    let fault = |time| Incident { what: What::LacksColumn, who: Who::All, time };
+    let incidents = [fault(Duration::ZERO..1_000 * MS), fault(1_500 * MS..30 * SECOND)];
+    Scenario { backlog: 5_000, keys: 3_000, latency: 300 * MS, ..service(incidents) }
+}
+
+/// The second topic's service is down for three times `give_up_after`.
+fn with_topic_outage(what: What) -> Scenario {
+    Scenario {
+        has_two_topics: true,
+        options: Some(|config| config.failure.give_up_after = Some(20 * SECOND)),
+        length: 160 * SECOND,
+        ..service([Incident::new(what, Who::OtherTopic, 10..70)])
+    }
+}
+
+fn one_topic_fails() -> Scenario {
+    with_topic_outage(What::Fails)
+}
+
+fn one_topic_is_unavailable() -> Scenario {
+    Scenario { rebalance_every: Some(15 * SECOND), ..with_topic_outage(What::Unavailable(None)) }
 }
 
 fn entities_are_not_found() -> Scenario {

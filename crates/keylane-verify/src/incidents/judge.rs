@@ -75,9 +75,9 @@ pub(super) fn compare(scenario: &Scenario, run: &World, control: &World) -> Verd
 }
 
 /// Returns whether this incident may delay the message. Always false unless the incident targets
-/// particular tenants or keys.
+/// particular tenants, keys or a topic.
 fn concerns(incident: &Incident, record: &Record) -> bool {
-    matches!(incident.who, Who::Tenants(_) | Who::Keys(_))
+    matches!(incident.who, Who::Tenants(_) | Who::Keys(_) | Who::OtherTopic)
         && incident.who.covers(record)
         && record.arrival < incident.time.end + RECOVERY
 }
@@ -218,6 +218,9 @@ impl Judge<'_> {
     }
 
     fn gives_up_stray_malformed_messages(&self) -> Verdict {
+        if self.scenario.exceeds_the_budget() {
+            return Ok(());
+        }
         let most = 5 * SECOND + 4 * self.scenario.latency;
         for (record, other) in self.run.records.iter().zip(&self.control.records) {
             let due = other.succeeded_at.unwrap_or(self.scenario.length) + most;
@@ -231,8 +234,8 @@ impl Judge<'_> {
         Ok(())
     }
 
-    /// Checks that a run of invalid messages is gone by the end, if every incident ends. Only
-    /// [`What::Invalid`] has an operator.
+    /// Checks that a run of invalid messages is gone by the end, if every incident ends. An operator
+    /// acts only where the run [exceeds the budget](Scenario::exceeds_the_budget).
     fn clears_invalid_messages(&self) -> Verdict {
         let left = self.run.records.iter().find(|it| it.is_invalid() && it.finished_at().is_none());
         ensure(left.is_none() || self.scenario.has(Incident::is_permanent), || {

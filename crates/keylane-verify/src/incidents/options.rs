@@ -39,6 +39,12 @@ impl Options {
         if scenario.has_decodable {
             config.decodable = Some(Arc::new(|message| message.payload() != Some(UNDECODABLE)));
         }
+        if scenario.has_route_by {
+            config.route_by = Some(Arc::new(|message| match message.payload() {
+                Some(UNDECODABLE) => Err("no such field".into()),
+                _ => Ok(message.key_bytes().cloned()),
+            }));
+        }
         if scenario.tenants > 0 {
             let tenant = |message: &Message| Ok(message.key_bytes().map(|key| key.slice(..4)));
             config.tenants =

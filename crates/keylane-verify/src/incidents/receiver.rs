@@ -181,6 +181,9 @@ impl Application for Receiver {
             }
             _ => Ok(Outcome::Done),
         };
+        if !record.is_undecodable {
+            record.needs_token = matches!(handled, Ok(Outcome::Malformed(_) | Outcome::Reject(_)));
+        }
         if !matches!(handled, Ok(Outcome::Done)) {
             record.failures += 1;
             return handled;

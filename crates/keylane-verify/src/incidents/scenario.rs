@@ -21,6 +21,10 @@ pub(super) struct Scenario {
     pub(super) product: Product,
     pub(super) kind: Kind,
     pub(super) queues: u32,
+    /// Whether the queues with odd numbers belong to a second topic. Needs an even number of queues.
+    pub(super) has_two_topics: bool,
+    /// Whether `route_by` decodes the messages, and so rejects undecodable ones.
+    pub(super) has_route_by: bool,
     /// Whether the source stores commit metadata, as Kafka does. If not, crash marks go to a
     /// directory.
     pub(super) has_metadata: bool,
@@ -128,6 +132,8 @@ pub(super) enum What {
 pub(super) enum Who {
     All,
     Tenants(Range<u32>),
+    /// The second topic.
+    OtherTopic,
     /// One key in every `n`.
     Keys(u32),
     /// One message in every `n`.
@@ -159,6 +165,7 @@ impl Who {
         match self {
             Self::All => true,
             Self::Tenants(tenants) => tenants.contains(&record.tenant),
+            Self::OtherTopic => record.queue_among(2) == 1,
             Self::Keys(one_in) => record.key_hash().is_multiple_of(u64::from(*one_in)),
             Self::Messages(one_in) => record.number.is_multiple_of(*one_in),
             Self::Calls(_) => false,
@@ -196,6 +203,21 @@ impl Scenario {
                 Incident { what: What::Fails, who: Who::All, .. }
             ]
         )
+    }
+
+    pub(super) fn topic_of(&self, queue: u32) -> usize {
+        usize::from(self.has_two_topics && queue % 2 == 1)
+    }
+
+    /// Returns whether more messages can be invalid than the budget admits, so that an operator has
+    /// to lift it. `decodable` releases undecodable messages that the listener has seen.
+    pub(super) fn exceeds_the_budget(&self) -> bool {
+        self.has(|incident| match (incident.what, &incident.who) {
+            (What::Invalid { .. }, _) => true,
+            (What::Undecodable, Who::Messages(one_in)) if *one_in >= 20 => false,
+            (What::Undecodable, _) => !self.has_decodable || self.has_route_by,
+            _ => false,
+        })
     }
 
     pub(super) fn is_async(&self) -> bool {

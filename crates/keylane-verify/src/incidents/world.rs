@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use super::draw::whole;
 use super::sample::Sample;
 use super::scenario::{SECOND, Scenario, Traffic, What, Who};
+use crate::allowance::Allowance;
 use crate::observer::{Event, Observer};
 use crate::sim::random::Random;
 
@@ -31,6 +32,7 @@ pub(super) struct Record {
     pub(super) key: u32,
     pub(super) arrival: Duration,
     pub(super) queue: u32,
+    pub(super) topic: usize,
     pub(super) offset: u64,
     /// How much older than its arrival the message is.
     pub(super) lag: Duration,
@@ -38,6 +40,9 @@ pub(super) struct Record {
     /// The incident that has made the message invalid although it decodes.
     pub(super) invalid: Option<What>,
     pub(super) is_fatal: bool,
+    /// Whether the message was last rejected, malformed or unroutable, and has no exemption from the
+    /// budget.
+    pub(super) needs_token: bool,
     /// When the message's first successful call ended.
     pub(super) succeeded_at: Option<Duration>,
     pub(super) dead_lettered_at: Option<Duration>,
@@ -52,6 +57,10 @@ pub(super) struct Record {
 impl Record {
     pub(super) fn key_hash(&self) -> u64 {
         Random::new(u64::from(self.tenant) << 32 | u64::from(self.key)).number()
+    }
+
+    pub(super) fn queue_among(&self, queues: u32) -> u32 {
+        u32::try_from(self.key_hash() / 7 % u64::from(queues)).expect("it is below")
     }
 
     /// Returns whether no call of the message can succeed.
@@ -98,6 +107,8 @@ pub(super) struct World {
     /// The times at which a redelivered message succeeded again.
     pub(super) repeated_successes: Vec<Duration>,
     pub(super) starts: Vec<Duration>,
+    /// The allowance of this process. `None` once an operator has lifted its budget.
+    pub(super) allowance: Option<Allowance>,
     /// The times at which a periodic rebalance revoked all queues.
     pub(super) rebalances: Vec<Duration>,
     /// The numbers of the process starts at which a crash was detected. The first start has the
@@ -137,8 +148,10 @@ impl World {
         order.sort_unstable();
         for (_, number) in order {
             let record = &mut records[number as usize];
-            record.queue =
-                u32::try_from(record.key_hash() / 7 % u64::from(scenario.queues)).expect("few");
+            record.queue = record.queue_among(scenario.queues);
+            record.topic = scenario.topic_of(record.queue);
+            record.needs_token =
+                record.is_undecodable && (scenario.has_route_by || !scenario.has_decodable);
             if record.queue == 0 {
                 record.lag = scenario.lag;
             }
@@ -154,6 +167,7 @@ impl World {
             successes: BTreeMap::new(),
             repeated_successes: Vec::new(),
             starts: Vec::new(),
+            allowance: None,
             rebalances: Vec::new(),
             crashes_detected: Vec::new(),
             crashes_at_end: None,
@@ -184,6 +198,9 @@ impl World {
         let record = &mut self.records[number as usize];
         record.succeeded_at.get_or_insert(self.now);
         record.successes += 1;
+        if let Some(allowance) = &mut self.allowance {
+            allowance.record_success(record.topic);
+        }
         if record.successes > 1 {
             self.repeated_successes.push(self.now);
         }
@@ -199,6 +216,17 @@ impl World {
         key.all.insert(offset);
         if let Some(skipped) = skipped {
             self.wrong(format!("G1: a key was set back to offset {last}, and skips {skipped}"));
+        }
+    }
+
+    fn record_dead_letter(&mut self, number: u32) {
+        let record = &mut self.records[number as usize];
+        record.dead_lettered_at.get_or_insert(self.now);
+        if record.needs_token
+            && !record.is_fatal
+            && let Some(Err(why)) = self.allowance.as_mut().map(|left| left.spend(record.topic))
+        {
+            self.wrong(format!("Kept: {why}"));
         }
     }
 
@@ -238,8 +266,7 @@ impl Observer for SharedWorld {
         match *event {
             Event::DeadLettered { queue, offset, .. } => {
                 let number = world.number(queue, offset);
-                world.records[number as usize].dead_lettered_at.get_or_insert(world.now);
-                return;
+                return world.record_dead_letter(number);
             }
             Event::CrashDetected { .. } => world.crashes_detected.push(start),
             Event::CrashSuspected { queue, offset, .. } => {

@@ -10,6 +10,8 @@ pub(super) enum Step {
     Outage,
     /// An outage that outlasts `give_up_after`.
     LongOutage,
+    /// The same, but a second topic has healthy messages, and its service works.
+    TopicOutage,
     /// A lagging queue delivers older messages. The service stays as it was.
     Backlog,
     /// More than a burst of invalid messages arrives, on every key. The service stays as it was.
@@ -18,11 +20,12 @@ pub(super) enum Step {
     Poison,
 }
 
-const STEPS: [Step; 7] = [
+const STEPS: [Step; 8] = [
     Step::Works,
     Step::PartialOutage,
     Step::Outage,
     Step::LongOutage,
+    Step::TopicOutage,
     Step::Backlog,
     Step::Invalid,
     Step::Poison,
@@ -35,6 +38,8 @@ pub(super) enum Fault {
     Unavailable,
     Permanent,
     Reject,
+    /// An ordinary error, and `route_by` rejects the invalid messages.
+    Unroutable,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,11 +68,12 @@ pub(super) struct Setup {
     pub(super) rebalance: Rebalance,
 }
 
-const LISTENERS: [(Listener, Fault); 7] = [
+const LISTENERS: [(Listener, Fault); 8] = [
     (Listener::Each, Fault::Error),
     (Listener::Each, Fault::Unavailable),
     (Listener::Each, Fault::Permanent),
     (Listener::Each, Fault::Reject),
+    (Listener::Each, Fault::Unroutable),
     (Listener::Orderly, Fault::Error),
     (Listener::Orderly, Fault::Permanent),
     (Listener::OrderlyWithoutRetries, Fault::Error),
@@ -120,6 +126,6 @@ mod tests {
         let all = (0..count).map(History::numbered);
         let short = all.filter(|history| history.steps.len() <= 3);
         let distinct: BTreeSet<_> = short.map(|history| format!("{history:?}")).collect();
-        assert_eq!((count, distinct.len()), (8_379, 8_379));
+        assert_eq!((count, distinct.len()), (14_016, 14_016));
     }
 }

@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use super::history::{Fault, Listener, Rebalance, Setup};
-use super::member::{BREAKER_FAILURES, BURST, GIVE_UP_AFTER, QUEUES};
+use super::member::{BREAKER_FAILURES, BURST, GIVE_UP_AFTER, OTHER_TOPIC, QUEUES};
+use crate::allowance::Allowance;
 
 pub(super) type Checked = Result<(), String>;
 
@@ -52,9 +53,12 @@ pub(super) struct Judge {
     last_success: Option<Duration>,
     /// The healthy messages that were dead-lettered since the last success.
     lost: u32,
-    /// For each queue, whether it is in a run of messages that is taken for invalid: one of them
-    /// failed both before and after a success, and no message of the queue has succeeded since.
-    is_in_run: [bool; QUEUES],
+    /// `None` once an operator has lifted the budget.
+    allowance: Option<Allowance>,
+    /// The last success of the first topic.
+    topic_success: Option<Duration>,
+    /// The first key that has begun to fail since then, and since when a second one fails too.
+    topic_failures: Option<(&'static str, Option<Duration>)>,
     /// The key of each failed call of a message that has first failed since the last success.
     failed_calls: Vec<&'static str>,
     /// Since when enough such calls, of several keys, show an outage.
@@ -69,7 +73,9 @@ impl Judge {
             setup,
             last_success: None,
             lost: 0,
-            is_in_run: [false; QUEUES],
+            allowance: Some(Allowance::new(BURST as usize)),
+            topic_success: None,
+            topic_failures: None,
             failed_calls: Vec::new(),
             outage_since: None,
             past_outages: Duration::ZERO,
@@ -95,7 +101,13 @@ impl Judge {
         self.failed_calls.clear();
         self.last_success = Some(now);
         self.lost = 0;
-        self.is_in_run[record.queue] = false;
+        if let Some(allowance) = &mut self.allowance {
+            allowance.record_success(usize::from(record.queue == OTHER_TOPIC));
+        }
+        if record.queue != OTHER_TOPIC {
+            self.topic_success = Some(now);
+            self.topic_failures = None;
+        }
     }
 
     /// Records a failure. `is_permanent` means that the message was found malformed.
@@ -114,9 +126,12 @@ impl Judge {
         if !is_permanent {
             self.failed_calls.extend((!has_failed_before_success).then_some(record.key));
             self.detect_outage(now);
+            if self.topic_success <= Some(first) && record.content != Content::Invalid {
+                let (key, since) = self.topic_failures.get_or_insert((record.key, None));
+                *since = since.or((*key != record.key).then_some(now));
+            }
             return Ok(());
         }
-        self.is_in_run[record.queue] |= has_failed_before_success;
         let is_idle = now > self.last_success.unwrap_or_default().max(first) + 2 * LONG_WAIT;
         let Setup { listener, rebalance, .. } = self.setup;
         if is_idle && listener == Listener::Each && rebalance == Rebalance::None {
@@ -130,11 +145,20 @@ impl Judge {
 
     /// Forgets the turns, because an operator has asked for all waiting messages to be called.
     pub(super) fn record_lift(&mut self, now: Duration) {
+        self.allowance = None;
         self.last_success = Some(now);
+    }
+
+    fn spend(&mut self) -> Checked {
+        let spent = self.allowance.as_mut().map_or(Ok(()), |allowance| allowance.spend(0));
+        spent.map_err(|why| format!("although {why}"))
     }
 
     pub(super) fn record_dead_letter(&mut self, record: &Record, now: Duration) -> Checked {
         let broken = |why: &str| Err(format!("Safety: {record:?} is dead-lettered {why}"));
+        if self.setup.fault == Fault::Unroutable && record.content == Content::Invalid {
+            return self.spend().or_else(|why| broken(&why));
+        }
         let Some((first, last)) = record.failures else {
             return broken("although it has never failed");
         };
@@ -148,11 +172,19 @@ impl Judge {
         let is_refused = match record.content {
             Content::Healthy => matches!(self.setup.fault, Fault::Permanent | Fault::Reject),
             Content::Poison => false,
-            Content::Invalid => return Ok(()),
+            Content::Invalid => true,
         };
         if is_refused {
-            self.lost += u32::from(!self.is_in_run[record.queue]);
-            return if self.lost > BURST { broken("beyond the burst") } else { Ok(()) };
+            self.lost += u32::from(record.content == Content::Healthy);
+            if self.lost > BURST {
+                return broken("beyond the burst");
+            }
+            return self.spend().or_else(|why| broken(&why));
+        }
+        let down_since = self.topic_failures.and_then(|(_, since)| since);
+        let is_down = down_since.is_some_and(|at| now > at + GRACE && self.last_success > Some(at));
+        if record.content == Content::Healthy && is_down {
+            return broken("while its topic is down, and the other one works");
         }
         let counted = (now - first).saturating_sub(self.outage_time(now) - record.outage_time);
         if counted < GIVE_UP_AFTER && self.setup.listener != Listener::OrderlyWithoutRetries {

@@ -16,13 +16,16 @@ use crate::pipeline::flow::permits::Permit;
 use crate::pipeline::pull::tracker::Tracker;
 use crate::pipeline::route::order::lay_out;
 use crate::pipeline::shard::{Call, Next, Verdicts};
-use crate::pipeline::shared::chunk::{ChunkBuilder, Route, Tag};
+use crate::pipeline::shared::chunk::{ChunkBuilder, Extra, Route, Tag};
 use crate::pipeline::shared::effects::Effects;
 use crate::pipeline::shared::epoch::{Epoch, Phase};
 use crate::pipeline::shared::history::FailureHistory;
-use crate::pipeline::shared::readable;
 
-pub(super) const QUEUES: usize = 3;
+pub(super) const QUEUES: usize = 4;
+/// The only queue of the second topic.
+pub(super) const OTHER_TOPIC: usize = 3;
+/// The payload that `route_by` rejects.
+pub(super) const UNROUTABLE: &str = "?";
 /// The recommended policy is scaled down, so that short histories reach its limits.
 pub(super) const BURST: u32 = 2;
 pub(super) const BREAKER_FAILURES: u32 = 4;
@@ -69,14 +72,17 @@ impl Member {
         let factory = factory.expect("it is valid");
         let flow = factory.flow_control(&config, &SourceWaker::noop());
         let queue = |index| Queue {
-            id: QueueId::new("promises", index),
+            id: QueueId::new(
+                if index as usize == OTHER_TOPIC { "other" } else { "promises" },
+                index,
+            ),
             history: Arc::default(),
             reading: None,
         };
         Self {
             cell: lay_out(&config, true, &factory, &flow).cells.remove(0),
             flow,
-            queues: [0, 1, 2].map(queue),
+            queues: [0, 1, 2, 3].map(queue),
             epochs: 0,
             call: Arc::default(),
             verdicts: Verdicts::default(),
@@ -91,10 +97,6 @@ impl Member {
 
     pub(super) fn owns(&self, queue: usize) -> bool {
         self.queues[queue].reading.is_some()
-    }
-
-    fn epochs(&self) -> impl Iterator<Item = &Epoch> + Clone {
-        self.queues.iter().filter_map(|queue| Some(&*queue.reading.as_ref()?.0))
     }
 
     pub(super) fn assign(&mut self, slot: usize) {
@@ -121,7 +123,13 @@ impl Member {
         let mut chunk = ChunkBuilder::default();
         for message in messages {
             let bit = tracker.register(message.offset(), 0, now);
-            chunk.push(message, Tag::new(Route::Key, bit, None), epoch, tracker.page());
+            let tag = if message.payload() == Some(UNROUTABLE.as_bytes()) {
+                let extra = Extra { error: Some("no such field".into()), ..Extra::default() };
+                Tag::new(Route::Unroutable, bit, Some(Arc::new(extra)))
+            } else {
+                Tag::new(Route::Key, bit, None)
+            };
+            chunk.push(message, tag, epoch, tracker.page());
         }
         if let Some(chunk) = chunk.take(now) {
             self.cell.shard.lock().offer(chunk);
@@ -135,10 +143,6 @@ impl Member {
 
     pub(super) fn next_due(&self) -> Option<Instant> {
         self.flow.next_due()
-    }
-
-    pub(super) fn share_successes(&self) {
-        readable::share(self.epochs());
     }
 
     pub(super) fn next_call(&mut self, now: Instant) -> Next {
@@ -173,10 +177,11 @@ impl Member {
         self.cell.shard.lock().over_budget().is_some()
     }
 
-    pub(super) fn lift_budget(&mut self) {
+    pub(super) fn lift_budget(&mut self, now: Instant) {
         for (epoch, tracker) in self.queues.iter().filter_map(|queue| queue.reading.as_ref()) {
             epoch.lift_budget(tracker.position());
         }
-        self.cell.shard.lock().retry_over_budget();
+        let was_open = self.flow.expire_breaker(now);
+        self.cell.shard.lock().retry_over_budget(was_open);
     }
 }

@@ -7,7 +7,7 @@ use keylane_source::{Message, Offset};
 
 use super::history::{Fault, Listener, Rebalance, Setup, Step};
 use super::judge::{Checked, Content, Judge, Record};
-use super::member::{GIVE_UP_AFTER, Member, QUEUES};
+use super::member::{GIVE_UP_AFTER, Member, OTHER_TOPIC, QUEUES, UNROUTABLE};
 use crate::outcome::Outcome;
 use crate::pipeline::shard::{Next, Verdict};
 use crate::sim::Summary;
@@ -54,7 +54,6 @@ pub(super) struct World {
     records: [Vec<Record>; QUEUES],
     start: Instant,
     now: Duration,
-    share_at: Duration,
     notes: Vec<(Duration, Note)>,
 }
 
@@ -77,7 +76,6 @@ impl World {
             records: Default::default(),
             start,
             now: Duration::ZERO,
-            share_at: SECOND,
             notes: Vec::new(),
         }
     }
@@ -88,7 +86,7 @@ impl World {
         self.service = match step {
             Step::Works => Service::Up,
             Step::PartialOutage => Service::DownForOneKey,
-            Step::Outage | Step::LongOutage => Service::Down,
+            Step::Outage | Step::LongOutage | Step::TopicOutage => Service::Down,
             Step::Backlog | Step::Invalid | Step::Poison => self.service,
         };
         let live = |content| LIVE.map(|(queue, key)| (queue, key, content));
@@ -104,9 +102,23 @@ impl World {
             messages.extend(live(Content::Healthy));
         }
         self.produce(&messages);
-        self.run_for(HALF_STEP)?;
+        self.run_step(step, HALF_STEP)?;
         self.rebalance();
-        self.run_for(if step == Step::LongOutage { GIVE_UP_AFTER + 10 * SECOND } else { HALF_STEP })
+        let is_long = matches!(step, Step::LongOutage | Step::TopicOutage);
+        self.run_step(step, if is_long { GIVE_UP_AFTER + 10 * SECOND } else { HALF_STEP })
+    }
+
+    fn run_step(&mut self, step: Step, time: Duration) -> Checked {
+        if step != Step::TopicOutage {
+            return self.run_for(time);
+        }
+        self.assign(OTHER_TOPIC..QUEUES);
+        let end = self.now + time;
+        while self.now < end {
+            self.produce(&[(OTHER_TOPIC, "z", Content::Healthy)]);
+            self.run_for(HALF_STEP / 3)?;
+        }
+        Ok(())
     }
 
     /// Ends the fault, and checks the liveness promise.
@@ -114,14 +126,16 @@ impl World {
         self.notes.push((self.now, Note::Recovery));
         self.service = Service::Up;
         self.assign(0..QUEUES);
-        self.run_for(RECOVERY)?;
+        // An unroutable message is retried until `give_up_after`, and only then needs the budget.
+        let has_retries = self.setup.fault == Fault::Unroutable;
+        self.run_for(if has_retries { RECOVERY + GIVE_UP_AFTER } else { RECOVERY })?;
         if self.first_of_a_key(Content::Invalid).is_some() {
             if !self.member.names_the_command() {
                 return self.expect_none(Content::Invalid, "and health names no command");
             }
             self.notes.push((self.now, Note::Lift));
             self.judge.record_lift(self.now);
-            self.member.lift_budget();
+            self.member.lift_budget(self.start + self.now);
             // Behind an open breaker, poison messages take some of the probes.
             self.run_for(3 * RECOVERY)?;
             self.expect_none(Content::Invalid, "after the command")?;
@@ -187,9 +201,11 @@ impl World {
     fn fetch(&mut self, queue: usize, from: usize) {
         let records = self.records[queue].iter().zip(0..).skip(from);
         let message = |(record, offset): (&Record, u64)| {
+            let is_unroutable =
+                self.setup.fault == Fault::Unroutable && record.content == Content::Invalid;
             Message::new(self.member.id(queue), Offset::new(offset).expect("few messages"))
                 .with_key(record.key)
-                .with_payload("x")
+                .with_payload(if is_unroutable { UNROUTABLE } else { "x" })
                 .with_timestamp_ms(1_000 + record.timestamp)
         };
         let messages = records.filter(|(record, _)| !record.is_finished).map(message).collect();
@@ -219,15 +235,10 @@ impl World {
     fn run_for(&mut self, time: Duration) -> Checked {
         let end = self.now + time;
         while self.now < end {
-            if self.now >= self.share_at {
-                self.member.share_successes();
-                self.share_at = self.now + SECOND;
-            }
             let now = self.start + self.now;
             let is_idle = self.is_idle();
             self.member.tick(is_idle, now);
             if is_idle {
-                self.member.share_successes();
                 self.now = end;
                 break;
             }
@@ -256,7 +267,7 @@ impl World {
         let is_down = match self.service {
             Service::Up => false,
             Service::DownForOneKey => record.key == "a",
-            Service::Down => true,
+            Service::Down => record.queue != OTHER_TOPIC,
         };
         match record.content {
             Content::Invalid if self.setup.fault == Fault::Reject => Some(Fault::Reject),
@@ -281,6 +292,7 @@ impl World {
             let verdicts = &mut self.member.verdicts;
             let mut decide = |outcome| verdicts.decide(&call, 0, Verdict::of(Ok(outcome)));
             match fault {
+                Fault::Unroutable => decide(Outcome::Retry),
                 Fault::Error if self.setup.listener == Listener::Each => decide(Outcome::Retry),
                 Fault::Unavailable => decide(Outcome::unavailable("HTTP 503", None)),
                 Fault::Reject => decide(Outcome::Reject("HTTP 400".to_owned())),

@@ -34,7 +34,7 @@ impl Plan {
     pub(super) fn with_isolation(mut self, seed: u64) -> Self {
         let (mut random, options) = (Random::new(seed.rotate_left(51)), &mut self.options);
         let is_drawn = random.chance(0.4);
-        (options.in_flight_is_explicit, options.span_is_explicit) = (!is_drawn, !is_drawn);
+        options.has_in_flight_max = !is_drawn;
         if !is_drawn {
             return self;
         }

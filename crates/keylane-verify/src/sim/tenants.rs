@@ -180,7 +180,7 @@ impl Plan {
         self.keys = (0..60).map(|n| format!("key-{n}").into()).collect();
         (self.messages, self.queues) = (self.messages.clamp(500, 1_000), self.queues.min(2));
         (self.chaos, self.processes) = (self.chaos.max(5 * SECOND), self.processes.max(2));
-        (options.in_flight_is_explicit, options.span_is_explicit) = (false, false);
+        options.has_in_flight_max = false;
         (options.in_flight_max, options.queue_in_flight_max) = (options.in_flight_max.max(7), None);
         (options.span_max, options.fetch_max) =
             (options.span_max.max(65), options.fetch_max.max(20));

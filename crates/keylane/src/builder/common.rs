@@ -20,7 +20,15 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
         // A random seed for jitter, so that consumers that fail together do not retry together.
         let seed = RandomState::new().hash_one("jitter");
         let config = Config { mode, seed, ..Config::default() };
-        Self { source, config, has_shards: false, open_max: None, sink: None, mode: PhantomData }
+        Self {
+            source,
+            config,
+            has_shards: false,
+            open_max: None,
+            sink: None,
+            protections: super::Protections::default(),
+            mode: PhantomData,
+        }
     }
 
     /// Sets the number of shards. Each has a thread, so this is the concurrency of a blocking
@@ -74,30 +82,17 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
             self.config.shards = std::thread::available_parallelism().map_or(1, usize::from);
             self.config.derive_defaults();
         }
+        if factory.one_lane && !self.config.has_batch_max {
+            // RocketMQ's Java client passes one message, and a ported listener may read only that.
+            self = self.batch_max(1);
+        }
+        self.protections.apply(&mut self.config, self.sink.is_some());
         self.config.check(self.sink.is_some(), factory.one_lane)?;
         if factory.is_thread_bound {
             self.config.check_own_threads()?;
         }
         if let Some(limit) = self.config.flow.concurrency_limit {
             factory.ceiling(&self.config).check(limit)?;
-        }
-        if factory.one_lane && !self.config.has_batch_max {
-            log::warn!(
-                target: "keylane",
-                "an orderly listener gets up to {} messages per call, and its status applies to \
-                 all of them. RocketMQ's Java client passes one: if the listener reads only \
-                 messages[0], set batch_max(1), or the others are lost. Setting batch_max turns \
-                 this warning off",
-                self.config.batch_max
-            );
-        }
-        if self.config.has_tenants_that_never_give_up() {
-            log::warn!(
-                target: "keylane",
-                "attempts_max does not apply while a tenant's circuit breaker is open, so a tenant \
-                 whose last messages are poison holds back the commit until another of its \
-                 messages succeeds. Also set give_up_after"
-            );
         }
         if cfg!(panic = "abort") {
             log::warn!(
@@ -177,7 +172,9 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     /// [`Error::is_config`] if an option is invalid. The error names the option, its value and the
     /// allowed values.
     pub fn check(&self) -> Result<(), Error> {
-        self.config.check(self.sink.is_some(), false)
+        let mut config = self.config.clone();
+        self.protections.apply(&mut config, self.sink.is_some());
+        config.check(self.sink.is_some(), false)
     }
 }
 
@@ -185,8 +182,9 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
 impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     /// Sets the retry policy. Default: retry indefinitely.
     ///
-    /// Whenever you limit retries, add the circuit breaker and the dead-letter budget. Without
-    /// them, an outage exhausts the retries of healthy messages.
+    /// A policy that dead-letters or skips messages enables the
+    /// [circuit breaker](Self::circuit_breaker) and the [budget](Self::dead_letter_budget), which
+    /// keep an outage from exhausting the retries of healthy messages.
     ///
     /// ```
     /// # use keylane::*;
@@ -197,9 +195,7 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     /// # ) {
     /// let builder = builder
     ///     .failure(FailurePolicy::default().give_up_after(Duration::from_secs(600)))
-    ///     .dead_letters(sink)
-    ///     .circuit_breaker(CircuitBreaker::default())
-    ///     .dead_letter_budget(DeadLetterBudget::default());
+    ///     .dead_letters(sink);
     /// # }
     /// ```
     pub fn failure(mut self, policy: FailurePolicy) -> Self {
@@ -207,7 +203,8 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
         self
     }
 
-    /// Sets the dead-letter sink, which gets its own thread. Default: none.
+    /// Sets the dead-letter sink, which gets its own thread, and enables the
+    /// [budget](Self::dead_letter_budget). Default: none.
     ///
     /// ```
     /// # use keylane::*;
@@ -216,9 +213,7 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     /// # let sink = keylane_testkit::dead_letters::MemoryDeadLetters::new();
     /// let builder = builder
     ///     .dead_letters(sink)
-    ///     .failure(FailurePolicy::default().give_up_after(Duration::from_secs(600)))
-    ///     .circuit_breaker(CircuitBreaker::default()) // An outage must not dead-letter everything.
-    ///     .dead_letter_budget(DeadLetterBudget::default()); // Limits the damage of a partial one.
+    ///     .failure(FailurePolicy::default().give_up_after(Duration::from_secs(600)));
     /// # builder.check().unwrap();
     /// ```
     #[doc(alias("dlq"))]
@@ -252,8 +247,8 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
 
     /// Sets a function that returns whether the listener could decode a message. Default: none.
     ///
-    /// After a change of format, [malformed](crate::Outcome::Malformed) messages wait until a later
-    /// message succeeds, which cannot happen if they block every key. With this function, no
+    /// After a change of format, [malformed](crate::Outcome::Malformed) messages wait until other
+    /// messages succeed, which cannot happen if they block every key. With this function, no
     /// success is needed: once the function accepts a later message, the earlier messages that it
     /// rejects are dead-lettered. So the consumer recovers by itself when the producer is rolled
     /// back.
@@ -273,14 +268,11 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
 
 /// # Batches
 impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
-    /// Sets the maximum number of messages per listener call. Default: 32; 1 to 65,536.
+    /// Sets the maximum number of messages per listener call. Default: 32, but 1 for an
+    /// [orderly listener](crate::listen::orderly), as in RocketMQ's Java client; 1 to 65,536.
     ///
     /// A call gets the available messages and does not wait for more; see [`linger`](Self::linger).
     /// For a single-message listener, this limits how many messages a thread takes at a time.
-    ///
-    /// Set it for an [orderly listener](crate::listen::orderly), or `start` logs a warning:
-    /// RocketMQ's Java client passes one message per call, and a ported listener may read only the
-    /// first.
     ///
     /// Each shard fills its own batch, so few [`shards`](Self::shards) make large batches.
     ///

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::ConsumerBuilder;
+use super::protections::Choice;
 use crate::config::{Adaptive, CircuitBreaker, DeadLetterBudget, Rate, Rule, Tenants};
 
 /// # Flow control
@@ -76,28 +77,30 @@ impl<S, M> ConsumerBuilder<S, M> {
         self
     }
 
-    /// Enables the [circuit breaker](CircuitBreaker), which suspends the failure policy during a
-    /// downstream outage.
+    /// Sets the [circuit breaker](CircuitBreaker), which suspends the failure policy during a
+    /// downstream outage, or turns it off with `None`. Default: on if the
+    /// [failure policy](Self::failure) dead-letters or skips messages.
     ///
     /// ```
     /// # use keylane::*;
     /// # let builder = Consumer::builder(keylane_testkit::script::Script::new().source());
-    /// let builder = builder.circuit_breaker(CircuitBreaker::default());
+    /// let builder = builder.circuit_breaker(CircuitBreaker::default().failures(50));
     /// ```
-    pub fn circuit_breaker(mut self, breaker: CircuitBreaker) -> Self {
-        self.config.flow.circuit_breaker = Some(breaker);
+    pub fn circuit_breaker(mut self, breaker: impl Into<Option<CircuitBreaker>>) -> Self {
+        self.protections.breaker = Choice::Set(breaker.into());
         self
     }
 
-    /// Limits how many messages the failure policy dead-letters or skips, in proportion to recent
-    /// successes. Messages beyond this budget are retried at the longest backoff, and health
-    /// reports them.
+    /// Sets how many messages may be dead-lettered or skipped, in proportion to recent successes,
+    /// or turns that limit off with `None`. Messages beyond this budget are retried, and health
+    /// reports them. Default: on if there is a sink, or the [failure policy](Self::failure) skips
+    /// messages.
     ///
     /// This protects healthy messages in a partial outage, which the circuit breaker does not see.
     /// It does not apply to the listener's own `DeadLetter` and `Skip`, to an operator's actions,
-    /// to messages that `route_by` rejects, or to [`Exhausted::Stop`](crate::Exhausted::Stop).
-    pub fn dead_letter_budget(mut self, budget: DeadLetterBudget) -> Self {
-        self.config.flow.dead_letter_budget = Some(budget);
+    /// or to [`Exhausted::Stop`](crate::Exhausted::Stop).
+    pub fn dead_letter_budget(mut self, budget: impl Into<Option<DeadLetterBudget>>) -> Self {
+        self.protections.budget = Choice::Set(budget.into());
         self
     }
 

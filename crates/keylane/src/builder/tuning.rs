@@ -104,12 +104,11 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     /// Half of the limit is reserved for the assigned queues in equal parts, at least one message
     /// each, and the other half is shared. Stuck queues therefore cannot starve the others.
     ///
-    /// The default does not count messages that are parked behind their own key. An explicit limit,
-    /// here or per queue, counts them unless [`spill`](ConsumerBuilder::spill) is set, so a single
-    /// key can use it up.
+    /// Messages that are parked behind their own key do not count, so one stuck key cannot use the
+    /// limit up. `in_flight_bytes_max` bounds those.
     #[doc(alias("backpressure"))]
     pub fn in_flight_max(mut self, messages: usize) -> Self {
-        (self.config.in_flight_max, self.config.in_flight_is_explicit) = (messages, true);
+        self.config.in_flight_max = messages;
         self.config.has_in_flight_max = true;
         self.config.derive_defaults();
         self
@@ -119,17 +118,16 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     /// [`in_flight_max`](Self::in_flight_max).
     pub fn queue_in_flight_max(mut self, messages: usize) -> Self {
         self.config.queue_in_flight_max = Some(messages);
-        self.config.in_flight_is_explicit = true;
         self
     }
 
     /// Sets how many messages of a queue may be fetched beyond its first unfinished message,
     /// whether they are finished or not. Default: 100,000; 1 to 2^32.
     ///
-    /// A restart redelivers at most this many finished messages of a queue. With the default,
-    /// messages that commit metadata covers do not count, up to 10 million of them.
+    /// A restart redelivers at most this many finished messages of a queue. Messages that commit
+    /// metadata covers do not count, up to 10 million of them.
     pub fn span_max(mut self, messages: u64) -> Self {
-        (self.config.span_max, self.config.span_is_explicit) = (messages, true);
+        self.config.span_max = messages;
         self
     }
 

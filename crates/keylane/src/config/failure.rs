@@ -40,13 +40,13 @@ pub enum Refused {
 /// The retry policy: backoff, limits, and what happens when retries are exhausted.
 ///
 /// By default a message is retried until it succeeds. Later messages of the same key wait. Other
-/// keys continue until that key's backlog reaches the memory or span limits. If you limit retries,
-/// also enable the [`CircuitBreaker`](crate::CircuitBreaker) and the
-/// [`DeadLetterBudget`](crate::DeadLetterBudget), or an outage exhausts the retries of healthy
-/// messages.
+/// keys continue until that key's backlog reaches the memory or span limits. A policy that
+/// dead-letters or skips messages enables the [`CircuitBreaker`](crate::CircuitBreaker) and the
+/// [`DeadLetterBudget`](crate::DeadLetterBudget), so that an outage does not exhaust the retries of
+/// healthy messages.
 ///
 /// ```
-/// use keylane::{CircuitBreaker, DeadLetterBudget, FailurePolicy};
+/// use keylane::FailurePolicy;
 /// use std::time::Duration;
 ///
 /// # fn configure(
@@ -56,11 +56,7 @@ pub enum Refused {
 /// let policy = FailurePolicy::default()
 ///     .backoff(Duration::from_millis(50), Duration::from_secs(5))
 ///     .give_up_after(Duration::from_secs(600));
-/// let builder = builder
-///     .failure(policy)
-///     .dead_letters(sink)
-///     .circuit_breaker(CircuitBreaker::default())
-///     .dead_letter_budget(DeadLetterBudget::default());
+/// let builder = builder.failure(policy).dead_letters(sink);
 /// # }
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -147,8 +143,7 @@ impl FailurePolicy {
         if let Some(time) = self.give_up_after {
             within("failure.give_up_after", Shown(time), Shown(MILLISECOND), Shown(LONGEST))?;
         }
-        let gives_up = self.attempts_max.is_some() || self.give_up_after.is_some();
-        if gives_up && self.exhausted == Exhausted::DeadLetter && !has_sink {
+        if self.is_limited() && self.exhausted == Exhausted::DeadLetter && !has_sink {
             return Err(Error::config(
                 "failure.then",
                 "DeadLetter without a dead-letter sink",
@@ -156,6 +151,16 @@ impl FailurePolicy {
             ));
         }
         Ok(())
+    }
+
+    /// Returns whether a message's retries can end.
+    pub(crate) fn is_limited(&self) -> bool {
+        self.attempts_max.is_some() || self.give_up_after.is_some()
+    }
+
+    /// Returns whether a message that keeps failing is dead-lettered or skipped.
+    pub(crate) fn gives_up(&self) -> bool {
+        self.is_limited() && self.exhausted != Exhausted::Stop
     }
 
     /// Returns the maximum number of attempts per message, or `None` if there is no limit.

@@ -143,9 +143,10 @@ impl Adaptive {
 /// bucket that successes fill. Each message that the failure policy dead-letters or skips takes a
 /// token.
 ///
-/// [Rejected](crate::Outcome::Reject) messages have a second bucket of the same size. While nothing
-/// succeeds, at most one `burst` of rejected and [malformed](crate::Outcome::Malformed) messages is
-/// dead-lettered, however long that lasts. If such messages block every key,
+/// *Invalid* messages are those that are [rejected](crate::Outcome::Reject),
+/// [malformed](crate::Outcome::Malformed) or unroutable. They have a bucket of the same size for
+/// each topic and one for the consumer, which time does not refill. A process therefore gives up at
+/// most `burst` of them, plus a tenth of its successes. If such messages block every key,
 /// [`Consumer::lift_dead_letter_budget`](crate::Consumer::lift_dead_letter_budget) releases them.
 ///
 /// ```
@@ -154,7 +155,7 @@ impl Adaptive {
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct DeadLetterBudget {
     pub(crate) share: f64,
-    pub(crate) rejected_share: f64,
+    pub(crate) invalid_share: f64,
     pub(crate) burst: u32,
     pub(crate) interval: Duration,
     pub(crate) malformed: bool,
@@ -164,7 +165,7 @@ impl Default for DeadLetterBudget {
     fn default() -> Self {
         Self {
             share: 0.01,
-            rejected_share: 1.0,
+            invalid_share: 0.1,
             burst: 20,
             interval: Duration::from_secs(10),
             malformed: true,
@@ -174,10 +175,11 @@ impl Default for DeadLetterBudget {
 
 impl DeadLetterBudget {
     /// Sets the tokens that each successful message adds to each bucket: 0 to 1. Default: 0.01, and
-    /// 1 for rejected messages.
+    /// 0.1 for invalid messages, which is enough while up to about 8 % of a topic are invalid.
     #[must_use]
     pub fn share(mut self, share: f64) -> Self {
-        (self.share, self.rejected_share) = (share, share);
+        self.share = share;
+        self.invalid_share = share;
         self
     }
 
@@ -257,7 +259,7 @@ impl FlowConfig {
         }
         let Some(messages) = self.dead_key_after else { return Ok(()) };
         within("dead_key_after", messages, 1, u32::MAX)?;
-        if failure.attempts_max.is_none() && failure.give_up_after.is_none() {
+        if !failure.is_limited() {
             let value = format!("{messages} with unlimited retries");
             let allowed = "a failure policy with attempts_max or give_up_after";
             return Err(Error::config("dead_key_after", value, allowed));

@@ -98,16 +98,22 @@ impl Tenants {
 }
 
 impl super::Config {
-    /// Returns whether the policy gives messages up only by `attempts_max`, which a tenant's open
-    /// breaker suspends without a time limit.
-    pub(crate) fn has_tenants_that_never_give_up(&self) -> bool {
-        let Some(tenants) = &self.tenants else { return false };
+    /// Rejects a policy that gives messages up only by `attempts_max`. A tenant's open breaker
+    /// suspends that limit, so a tenant whose last messages are poison would hold back the commit.
+    pub(super) fn check_tenants(&self) -> Result<(), Error> {
+        let Some(tenants) = &self.tenants else { return Ok(()) };
+        tenants.limits.check()?;
         let inherited = Some(self.flow.breaker().unwrap_or_default());
         let breaker = tenants.limits.circuit_breaker.unwrap_or(inherited);
-        breaker.is_some_and(|breaker| breaker.open_time_max.is_none())
-            && self.failure.limit().is_some()
-            && self.failure.give_up_after.is_none()
-            && self.failure.exhausted != super::Exhausted::Stop
+        let can_stay_open = breaker.is_some_and(|breaker| breaker.open_time_max.is_none());
+        if can_stay_open && self.failure.gives_up() && self.failure.give_up_after.is_none() {
+            return Err(Error::config(
+                "failure.give_up_after",
+                "not set, with tenants and attempts_max",
+                "a duration, because attempts do not count while a tenant's circuit breaker is open",
+            ));
+        }
+        Ok(())
     }
 }
 

@@ -51,12 +51,13 @@ impl Consumer {
     }
 
     /// Lifts the [dead-letter budget](crate::DeadLetterBudget) for the messages that this member's
-    /// queues contain now, up to their last known ends. Returns the number of keys that were waiting
-    /// for it.
+    /// queues contain now, up to their last known ends. If the failure policy gives messages up, an
+    /// open circuit breaker expires too. Returns the number of keys that were waiting.
     ///
     /// Use it when invalid messages block their keys, and health reports
-    /// [`DeadLetterBudget`](crate::ProblemKind::DeadLetterBudget). Each waiting message is called
-    /// again. Only a message that is then malformed, rejected or out of retries is dead-lettered,
+    /// [`DeadLetterBudget`](crate::ProblemKind::DeadLetterBudget), or when only poison messages
+    /// are left and keep the breaker open. Each waiting message is called again.
+    /// Only a message that is then malformed, rejected or out of retries is dead-lettered,
     /// so valid messages still run, in order. A policy that skips messages that are out of retries
     /// skips them here too.
     ///

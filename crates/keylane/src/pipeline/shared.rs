@@ -10,6 +10,7 @@ use keylane_source::{DeadLetter, SourceError, SourceWaker};
 use parking_lot::Mutex as Plain;
 
 pub(crate) mod chunk;
+pub(crate) mod claim;
 pub(crate) mod effects;
 pub(crate) mod ending;
 pub(crate) mod epoch;
@@ -29,6 +30,7 @@ pub(crate) mod signals;
 pub(crate) mod tenant;
 mod tenant_progress;
 pub(crate) mod timers;
+pub(crate) mod topic;
 pub(crate) mod turnstile;
 pub(crate) mod user_code;
 

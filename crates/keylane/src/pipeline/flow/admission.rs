@@ -21,8 +21,8 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use keylane_source::SourceWaker;
@@ -41,17 +41,20 @@ use super::permits::{Permits, Shares};
 use super::report::Latency;
 use super::rules::Rules;
 use super::tenants::{TenantTable, WorkerLimits};
-use crate::config::{Ceiling, Config, Exhausted, IsDecodable, Rate, Rule};
+use crate::config::{Ceiling, Config, IsDecodable, Rate, Rule};
 use crate::metrics::FlowMetrics;
 use crate::observer::Event;
+use crate::pipeline::shared::topic::Topics;
 
 mod calls;
 mod feedback;
 mod give_up;
 mod holds;
+mod letters;
 mod problems;
 
 pub(crate) use feedback::RETRY_AFTER_MAX;
+pub(crate) use letters::Ground;
 
 /// Drift between the monotonic clock and the wall clock is ignored as noise up to this size.
 const CLOCK_STEP: Duration = Duration::from_millis(5);
@@ -64,14 +67,16 @@ pub(crate) struct Flow {
     pub(crate) expires_tickets: bool,
     pub(crate) keys: KeyTable,
     pub(crate) tenants: Option<TenantTable>,
-    /// Whether the dead-letter budget applies to malformed messages. If so, the offsets of
-    /// successful messages are tracked, to tell a single bad message from a format change.
-    pub(crate) judges_malformed: bool,
+    pub(crate) topics: Topics,
+    /// Whether the breaker or the budget needs each topic's successes, even while flow control is
+    /// idle.
+    pub(crate) counts_successes: bool,
+    /// Its lock is taken without the lock of `state`.
+    letter_budget: Option<Mutex<LetterBudget>>,
+    /// Whether the dead-letter budget applies to malformed messages.
+    judges_malformed: bool,
     decodable: Option<IsDecodable>,
-    /// When the first message was malformed. Until then, the times of successes are not recorded.
-    first_malformed: OnceLock<Instant>,
-    /// Whether the failure policy skips or dead-letters a message that has exhausted its retries,
-    /// instead of stopping the consumer.
+    /// Whether the failure policy limits retries, and then skips or dead-letters the message.
     gives_up: bool,
     is_adaptive: bool,
     /// Whether an option needs to see every call, so that flow control is never idle.
@@ -137,7 +142,6 @@ struct State {
     releases: Releases,
     /// Events for rule and hold changes that have not been reported yet.
     events: Vec<Event>,
-    letter_budget: Option<LetterBudget>,
     canaries: Option<Canaries>,
     /// The end times of the cooldowns. During its cooldown, a call that has failed quickly still
     /// counts against the concurrency limit.
@@ -186,7 +190,6 @@ impl Flow {
             rule_changes: 0,
             releases: Releases::default(),
             events: Vec::new(),
-            letter_budget: budget.map(|budget| LetterBudget::new(budget, now)),
             canaries: config.failure.give_up_after.map(|limit| Canaries::new(limit, now)),
             cooldowns: BinaryHeap::new(),
             latency: Latency::default(),
@@ -207,14 +210,15 @@ impl Flow {
             keys: KeyTable::new(config, now),
             tenants: config.tenants.as_ref().map(table),
             judges_malformed: budget.is_some_and(|budget| budget.malformed),
-            first_malformed: OnceLock::new(),
+            topics: Topics::new(now),
+            counts_successes: budget.is_some() || options.breaker().is_some(),
+            letter_budget: budget.map(|budget| Mutex::new(LetterBudget::new(budget, now))),
             decodable: config.decodable.clone(),
-            gives_up: config.failure.exhausted != Exhausted::Stop,
+            gives_up: config.failure.gives_up(),
             is_adaptive: options.adaptive.is_some(),
             watches_calls: options.breaker().is_some()
                 || options.call_timeout.is_some()
                 || options.dead_key_after.is_some()
-                || budget.is_some()
                 || config.tenants.is_some(),
             hide_keys: config.hide_keys,
             waker,

@@ -22,6 +22,7 @@ use crate::config::CircuitBreaker;
 use crate::metrics::BreakerState;
 use crate::observer::Event;
 use crate::pipeline::shared::failure::{Exhaustion, Suspicion};
+use crate::pipeline::shared::topic::Topic;
 
 /// The first delay between probes.
 const PROBE_FIRST: Duration = Duration::from_millis(1);
@@ -163,7 +164,7 @@ impl Breaker {
             State::Open { since, .. } => {
                 ("is open until a probe succeeds (`circuit_breaker`)", since)
             }
-            State::Expired { since } => ("exceeded open_time_max", since),
+            State::Expired { since } => ("has expired, so the failure policy applies", since),
         };
         Some((format!("circuit breaker {state}; last error: {:?}", self.last_error), since))
     }
@@ -204,12 +205,18 @@ impl Breaker {
     }
 
     pub(super) fn expire(&mut self, now: Instant) {
-        let State::Open { since, .. } = self.state else { return };
         if self.expires_at().is_some_and(|at| at <= now) {
-            self.past_open_time = self.open_time(now);
-            self.state = State::Expired { since };
-            self.events.push(Event::BreakerExpired { open_for: now - since });
+            self.expire_now(now);
         }
+    }
+
+    /// Lets the failure policy apply until a call succeeds. Returns whether the breaker was open.
+    pub(super) fn expire_now(&mut self, now: Instant) -> bool {
+        let State::Open { since, .. } = self.state else { return false };
+        self.past_open_time = self.open_time(now);
+        self.state = State::Expired { since };
+        self.events.push(Event::BreakerExpired { open_for: now - since });
+        true
     }
 
     /// Closes the breaker because no message is left to probe with, as during an eager rebalance.
@@ -354,6 +361,32 @@ impl Breaker {
         }
         self.open(now);
         Exhaustion::Excused
+    }
+
+    /// Decides whether a message that has no retries left waits for an outage of its topic to end:
+    /// several of the topic's keys fail and none succeeds, while other topics do. A lone failing key
+    /// is no outage, or a topic's only key could wait forever.
+    pub(super) fn judge_topic(&self, topic: &Topic, blame: &Suspicion, now: Instant) -> Exhaustion {
+        let unproven_since = blame.first_failure.filter(|at| !topic.has_worked_since(*at));
+        let failing_since = topic.failing_since(blame.is_tenant_down);
+        let Some(since) = failing_since.into_iter().chain(unproven_since).min() else {
+            // If the topic's outage has just ended, the message has not been tried since.
+            return if blame.is_topic_down { Exhaustion::Excused } else { Exhaustion::Confirmed };
+        };
+        let has_expired = matches!(self.state, State::Expired { .. })
+            || self.options.open_time_max.is_some_and(|time| now >= since + time);
+        if has_expired || !self.worked_since(since) {
+            return Exhaustion::Confirmed;
+        }
+        if now < since + GRACE {
+            return Exhaustion::Undecided(GRACE_STEP);
+        }
+        match (failing_since, unproven_since) {
+            (None, _) => Exhaustion::Confirmed,
+            (Some(_), Some(_)) => Exhaustion::TopicDown,
+            // It has also failed while the topic worked, so its retries will not start again.
+            (Some(_), None) => Exhaustion::OverBudget,
+        }
     }
 
     fn open(&mut self, now: Instant) {

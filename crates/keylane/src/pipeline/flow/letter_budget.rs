@@ -1,86 +1,89 @@
 //! Implements the option `dead_letter_budget`, which decides whether a message may be dead-lettered
 //! or skipped. A state machine without clock or I/O.
 //!
-//! | a message that is | needs |
+//! | a message that is | needs a token from |
 //! | --- | --- |
-//! | out of retries | a token |
-//! | rejected | a token from a second bucket, and room in the burst |
-//! | malformed | room in the burst, unless it is [proven invalid](crate::pipeline::shared::readable) |
+//! | out of retries | one bucket, which successes and time refill |
+//! | *invalid*: rejected, malformed or unroutable | its topic's bucket, and the consumer's |
 //!
-//! The *burst* is the number of such dead letters that is allowed between two successes. Time
-//! refills the buckets, but only a success renews the burst. So an endpoint that rejects
-//! everything, or a new message format, causes only one burst of dead letters, however long it
-//! lasts.
+//! Only its own successes refill a bucket for invalid messages. So an endpoint that rejects
+//! everything, or a new message format, causes one burst of dead letters, however long it lasts and
+//! however many topics it affects.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use keylane_source::Message;
-
 use crate::config::DeadLetterBudget;
-use crate::pipeline::shared::readable::{Readable, Stamp};
 
-/// The number of recent rejections over which the rejection rate is measured. `REPORTED_FOR` is how
-/// long a high rate is still reported after the last rejection.
-const RECENT_REJECTIONS: usize = 20;
+/// The number of recent invalid messages over which their share is measured. `REPORTED_FOR` is how
+/// long a high share is still reported after the last of them.
+const RECENT_INVALID: usize = 20;
 const REPORTED_FOR: Duration = Duration::from_secs(60);
 
-/// The dead-letter budget of one consumer. In its methods, `successes` is the total number of
-/// successful messages since the consumer started.
+/// The dead-letter budget of one consumer.
 #[derive(Debug)]
 pub(super) struct LetterBudget {
     options: DeadLetterBudget,
     exhausted: Bucket,
-    rejected: Bucket,
-    /// The number of rejected and malformed messages that were dead-lettered since the last
-    /// success.
-    burst_used: u32,
-    /// The number of successes when `burst_used` was last reset.
-    burst_since: u64,
-    /// The time and the number of successes at each of the latest dead-lettered rejections.
-    rejections: VecDeque<(Instant, u64)>,
+    /// When time last refilled `exhausted`.
+    refilled_at: Instant,
+    invalid: Bucket,
+    /// The buckets for invalid messages, by topic index.
+    topics: Vec<Bucket>,
+    /// The time and the consumer's successes at each of the latest dead-lettered invalid messages.
+    recent: VecDeque<(Instant, u64)>,
 }
 
-#[derive(Debug)]
+/// The current counts of a topic, or of the consumer.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Counts {
+    /// The successful messages since the consumer started.
+    pub(super) successes: u64,
+    /// The messages that wait for a token. Each enlarges the bucket by one, because all successes of
+    /// a backlog can come before its next call.
+    pub(super) waiting: u32,
+    /// The tokens that are reserved for other messages.
+    pub(super) reserved: u32,
+}
+
+/// The counts that decide about an invalid message.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Request {
+    pub(super) topic_index: usize,
+    pub(super) topic: Counts,
+    pub(super) consumer: Counts,
+}
+
+#[derive(Debug, Clone, Copy)]
 struct Bucket {
     tokens: f64,
-    /// The fraction of a token that each success adds.
-    share: f64,
-    /// The time and the total number of successes at the last refill.
-    filled: (Instant, u64),
+    /// The number of successes at the last refill.
+    successes: u64,
 }
 
 impl Bucket {
-    /// Takes a token, unless fewer tokens than `reserve` would remain.
-    fn take(
-        &mut self,
-        options: DeadLetterBudget,
-        reserve: u32,
-        successes: u64,
-        now: Instant,
-    ) -> bool {
-        let (since, before) = std::mem::replace(&mut self.filled, (now, successes));
-        let by_time = now.saturating_duration_since(since).div_duration_f64(options.interval);
-        let added = self.share * successes.saturating_sub(before) as f64 + by_time;
-        self.tokens = (self.tokens + added).min(options.burst.into());
-        let has_token = self.tokens >= 1.0 + f64::from(reserve);
-        if has_token {
-            self.tokens -= 1.0;
-        }
-        has_token
+    fn full(burst: u32) -> Self {
+        Self { tokens: burst.into(), successes: 0 }
+    }
+
+    /// Adds the `share` of each new success, and returns whether an unreserved token is left.
+    fn refill(&mut self, share: f64, burst: u32, counts: Counts) -> bool {
+        let added = share * counts.successes.saturating_sub(self.successes) as f64;
+        self.tokens = (self.tokens + added).min(f64::from(burst) + f64::from(counts.waiting));
+        self.successes = self.successes.max(counts.successes);
+        self.tokens >= 1.0 + f64::from(counts.reserved)
     }
 }
 
 impl LetterBudget {
     pub(super) fn new(options: DeadLetterBudget, now: Instant) -> Self {
-        let full = |share| Bucket { share, tokens: options.burst.into(), filled: (now, 0) };
         Self {
             options,
-            exhausted: full(options.share),
-            rejected: full(options.rejected_share),
-            burst_used: 0,
-            burst_since: 0,
-            rejections: VecDeque::new(),
+            exhausted: Bucket::full(options.burst),
+            refilled_at: now,
+            invalid: Bucket::full(options.burst),
+            topics: Vec::new(),
+            recent: VecDeque::new(),
         }
     }
 
@@ -90,94 +93,75 @@ impl LetterBudget {
     /// Messages of a tenant that is down (`is_abandoned`) may use only half of the bucket. Such
     /// messages keep arriving, and could otherwise take every token, so that a healthy tenant's
     /// poison message would block its key forever.
-    pub(super) fn admit_exhausted(
+    pub(super) fn take_exhausted(
         &mut self,
         is_abandoned: bool,
         successes: u64,
         now: Instant,
     ) -> bool {
-        let reserve = if is_abandoned { self.options.burst / 2 } else { 0 };
-        self.exhausted.take(self.options, reserve, successes, now)
-    }
-
-    pub(super) fn admit_rejected(&mut self, successes: u64, now: Instant) -> bool {
-        let is_admitted =
-            self.has_burst(successes) && self.rejected.take(self.options, 0, successes, now);
-        if is_admitted {
-            self.burst_used += 1;
-            if self.rejections.len() == RECENT_REJECTIONS {
-                self.rejections.pop_front();
-            }
-            self.rejections.push_back((now, successes));
+        let DeadLetterBudget { share, burst, interval, .. } = self.options;
+        let elapsed = now.saturating_duration_since(self.refilled_at);
+        self.refilled_at += elapsed;
+        self.exhausted.tokens += elapsed.div_duration_f64(interval);
+        let reserved = if is_abandoned { burst / 2 } else { 0 };
+        let counts = Counts { successes, waiting: 0, reserved };
+        let has_token = self.exhausted.refill(share, burst, counts);
+        if has_token {
+            self.exhausted.tokens -= 1.0;
         }
-        is_admitted
+        has_token
     }
 
-    /// Returns the number of recent rejections, and the number of all messages in the same period.
-    /// Returns `None` unless the proportion of rejections exceeds the `share` option. That option
-    /// limits only messages that are out of retries, but users expect it to hold for rejections
-    /// too.
-    pub(super) fn many_rejections(&self, now: Instant) -> Option<(u64, u64)> {
-        let (&(_, first), &(at, last)) =
-            (self.rejections.front()?, self.rejections.get(RECENT_REJECTIONS - 1)?);
-        let (rejected, successes) = (RECENT_REJECTIONS as u64, last.saturating_sub(first));
-        let is_high = rejected as f64 > self.options.share * successes as f64;
-        (is_high && now < at + REPORTED_FOR).then_some((rejected, rejected + successes))
-    }
-
-    /// Returns whether the burst has room for a malformed message, and if so, counts it. Each queue
-    /// also has its own burst, because successes in other queues keep renewing the consumer's.
-    pub(super) fn admit_malformed(
-        &mut self,
-        message: &Message,
-        queue: &Readable,
-        successes: u64,
-        now: Stamp,
-    ) -> bool {
-        let is_admitted = self.has_room_for_malformed(message, queue, successes);
-        if is_admitted {
-            self.burst_used += 1;
-            queue.use_burst(message, now);
+    /// Refills the buckets for an invalid message, and returns whether both have a token for it.
+    pub(super) fn refill_invalid(&mut self, request: Request) -> bool {
+        let DeadLetterBudget { invalid_share, burst, .. } = self.options;
+        if self.topics.len() <= request.topic_index {
+            self.topics.resize(request.topic_index + 1, Bucket::full(burst));
         }
-        is_admitted
+        let of_topic = self.topics[request.topic_index].refill(invalid_share, burst, request.topic);
+        let of_consumer = self.invalid.refill(invalid_share, burst, request.consumer);
+        of_topic && of_consumer
     }
 
-    /// Returns what [`admit_malformed`](Self::admit_malformed) would, without using the budget.
-    pub(super) fn has_room_for_malformed(
-        &mut self,
-        message: &Message,
-        queue: &Readable,
-        successes: u64,
-    ) -> bool {
-        self.has_burst(successes) && queue.burst_used(message) < self.options.burst
-    }
-
-    fn has_burst(&mut self, successes: u64) -> bool {
-        if successes > self.burst_since {
-            self.burst_used = 0;
-            self.burst_since = successes;
+    /// Takes the tokens for an invalid message, and returns whether there were any.
+    pub(super) fn take_invalid(&mut self, request: Request, now: Instant) -> bool {
+        if !self.refill_invalid(request) {
+            return false;
         }
-        debug_assert!(self.burst_used <= self.options.burst);
-        self.burst_used < self.options.burst
+        self.topics[request.topic_index].tokens -= 1.0;
+        self.invalid.tokens -= 1.0;
+        if self.recent.len() == RECENT_INVALID {
+            self.recent.pop_front();
+        }
+        self.recent.push_back((now, request.consumer.successes));
+        true
+    }
+
+    /// Returns the number of recent invalid messages, and the number of all messages in the same
+    /// period. Returns `None` unless their proportion exceeds the `share` for messages that are out
+    /// of retries.
+    pub(super) fn many_invalid(&self, now: Instant) -> Option<(u64, u64)> {
+        let &(_, first) = self.recent.front()?;
+        let &(at, last) = self.recent.get(RECENT_INVALID - 1)?;
+        let invalid = RECENT_INVALID as u64;
+        let successes = last.saturating_sub(first);
+        let is_high = invalid as f64 > self.options.share * successes as f64;
+        (is_high && now < at + REPORTED_FOR).then_some((invalid, invalid + successes))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
-    use keylane_source::{Offset, QueueId};
-
     use super::*;
     use crate::time::Clock;
 
-    fn message(offset: u64) -> Message {
-        let message = Message::new(QueueId::new("budget", 0), Offset::new(offset).unwrap());
-        message.with_payload("x").with_timestamp_ms(i64::try_from(offset).unwrap())
+    fn admitted(mut admit: impl FnMut(u64) -> bool) -> usize {
+        (0..100).filter(|nth| admit(*nth)).count()
     }
 
-    fn admitted(mut admit: impl FnMut(u64) -> bool) -> usize {
-        (100..200).filter(|offset| admit(*offset)).count()
+    fn request(topic_index: usize, of_topic: u64, of_consumer: u64) -> Request {
+        let counts = |successes| Counts { successes, ..Counts::default() };
+        Request { topic_index, topic: counts(of_topic), consumer: counts(of_consumer) }
     }
 
     #[test]
@@ -185,9 +169,8 @@ mod tests {
         let start = Clock.now();
         let mut budget = LetterBudget::new(DeadLetterBudget::default(), start);
         let mut tokens = |successes, seconds| {
-            admitted(|_| {
-                budget.admit_exhausted(false, successes, start + Duration::from_secs(seconds))
-            })
+            let now = start + Duration::from_secs(seconds);
+            admitted(|_| budget.take_exhausted(false, successes, now))
         };
         assert_eq!(tokens(0, 0), 20);
         assert_eq!(tokens(350, 0), 3);
@@ -199,65 +182,41 @@ mod tests {
     fn a_tenant_that_is_down_leaves_half_of_the_tokens() {
         let now = Clock.now();
         let mut budget = LetterBudget::new(DeadLetterBudget::default(), now);
-        assert_eq!(admitted(|_| budget.admit_exhausted(true, 0, now)), 10);
-        assert_eq!(admitted(|_| budget.admit_exhausted(false, 0, now)), 10);
+        assert_eq!(admitted(|_| budget.take_exhausted(true, 0, now)), 10);
+        assert_eq!(admitted(|_| budget.take_exhausted(false, 0, now)), 10);
     }
 
     #[test]
-    fn rejected_and_malformed_messages_share_one_burst_until_a_success() {
-        let (start, queue) = (Clock.now(), Readable::default());
+    fn an_invalid_message_needs_successes_of_its_topic_and_of_the_consumer() {
+        let start = Clock.now();
         let mut budget = LetterBudget::new(DeadLetterBudget::default(), start);
-        assert!((0..5).all(|offset| budget.admit_malformed(
-            &message(offset),
-            &queue,
-            0,
-            Stamp::default()
-        )));
-        assert_eq!(admitted(|_| budget.admit_rejected(0, start)), 15);
         let next_day = start + Duration::from_secs(24 * 3_600);
-        assert_eq!(admitted(|_| budget.admit_rejected(0, next_day)), 0);
-        assert_eq!(
-            admitted(|offset| budget.admit_malformed(
-                &message(offset),
-                &queue,
-                0,
-                Stamp::default()
-            )),
-            0
-        );
-        assert_eq!(admitted(|_| budget.admit_rejected(1, next_day)), 20);
+        let mut tokens = |request| admitted(|_| budget.take_invalid(request, next_day));
+        assert_eq!(tokens(request(0, 0, 0)), 20);
+        assert_eq!(tokens(request(1, 0, 0)), 0, "the consumer's bucket is empty");
+        assert_eq!(tokens(request(0, 0, 1_000)), 0, "the topic's bucket is empty");
+        assert_eq!(tokens(request(0, 35, 1_035)), 3);
+        assert_eq!(tokens(request(1, 1_000, 1_035)), 17);
     }
 
     #[test]
-    fn each_success_admits_a_rejection_unless_the_share_is_set() {
-        let (now, default) = (Clock.now(), DeadLetterBudget::default());
-        for (options, letters) in [(default, 100), (default.share(0.01), 20)] {
-            let mut budget = LetterBudget::new(options, now);
-            assert_eq!(admitted(|successes| budget.admit_rejected(successes, now)), letters);
-            assert_eq!(budget.many_rejections(now), Some((20, 39)));
-            assert_eq!(budget.many_rejections(now + REPORTED_FOR), None);
+    fn waiting_messages_enlarge_the_buckets_and_keep_their_reserved_tokens() {
+        let now = Clock.now();
+        let mut budget = LetterBudget::new(DeadLetterBudget::default(), now);
+        let counts = Counts { successes: 10_000, waiting: 30, reserved: 4 };
+        let request = Request { topic_index: 0, topic: counts, consumer: counts };
+        assert_eq!(admitted(|_| budget.take_invalid(request, now)), 46);
+    }
+
+    #[test]
+    fn a_high_share_of_invalid_messages_is_reported_for_a_minute() {
+        let now = Clock.now();
+        for (successes, reported) in [(20, Some((20, 400))), (200, None)] {
+            let mut budget = LetterBudget::new(DeadLetterBudget::default(), now);
+            let take = |nth| budget.take_invalid(request(0, successes * nth, successes * nth), now);
+            assert_eq!(admitted(take), 100);
+            assert_eq!(budget.many_invalid(now), reported);
+            assert_eq!(budget.many_invalid(now + REPORTED_FOR), None);
         }
-        let mut budget = LetterBudget::new(default, now);
-        assert_eq!(admitted(|nth| budget.admit_rejected(200 * nth, now)), 100);
-        assert_eq!(budget.many_rejections(now), None, "0.5 % is not many");
-    }
-
-    #[test]
-    fn successes_elsewhere_do_not_renew_the_burst_of_a_queue() {
-        let (start, queue) = (Clock.now(), Readable::default());
-        let at = |seconds| Stamp::new(start, start + Duration::from_secs(seconds));
-        let mut budget = LetterBudget::new(DeadLetterBudget::default(), start);
-        let mut successes = 0;
-        let mut malformed = |now| {
-            admitted(|offset| {
-                successes += 1;
-                budget.admit_malformed(&message(offset), &queue, successes, now)
-            })
-        };
-        queue.record_success(&message(200), Some(at(1)));
-        assert_eq!(malformed(at(2)), 20, "the later message succeeded before the fault");
-        queue.record_success(&message(201), Some(at(3)));
-        assert_eq!(malformed(at(4)), 20, "one success renews one burst");
-        assert_eq!(malformed(at(5)), 0);
     }
 }

@@ -8,8 +8,9 @@ use smallvec::SmallVec;
 use super::KeyHash;
 use super::adaptive::AdaptiveLimit;
 use super::breaker::{Breaker, ConcurrentCalls, OUTAGE_MIN};
-use crate::pipeline::shared::failure::Observation;
+use crate::pipeline::shared::failure::{Exhaustion, Observation};
 use crate::pipeline::shared::tenant::{Tenant, TenantId};
+use crate::pipeline::shared::topic::Topic;
 
 /// The number of calls in the moving average of the latency.
 const LATENCY_CALLS: u32 = 256;
@@ -72,6 +73,7 @@ pub(crate) struct FailedMessage {
     /// The message's index in its call.
     pub(crate) index: usize,
     pub(crate) key: KeyHash,
+    pub(crate) topic: Arc<Topic>,
     pub(crate) observation: Observation,
 }
 
@@ -208,12 +210,29 @@ impl CallReport {
         refusals.are_indiscriminate()
     }
 
-    /// Records for each failed message whether a call has succeeded since its previous failure.
-    pub(super) fn find_witnesses(&mut self, breaker: &mut Breaker, now: Instant) {
-        for failed in &mut self.failed {
-            let blame = &mut failed.observation.suspicion;
-            let previous = blame.last_failure.replace(now);
-            blame.is_witnessed = previous.is_some_and(|at| breaker.worked_since(at));
+    /// Records each failure in its topic, and for each failed message what has succeeded since its
+    /// earlier failures.
+    pub(super) fn find_witnesses(
+        &mut self,
+        breaker: &mut Breaker,
+        is_tenant_down: bool,
+        now: Instant,
+    ) {
+        let tenant = self.tenant.as_ref().map(Tenant::id);
+        for FailedMessage { key, topic, observation, .. } in &mut self.failed {
+            let blame = &mut observation.suspicion;
+            let first_failure = blame.first_failure.unwrap_or(now);
+            topic.record_failure(*key, tenant, first_failure, now);
+            blame.is_tenant_down = is_tenant_down;
+            // A tenant that is down may have a topic to itself, so any other success counts.
+            blame.is_witnessed = blame.last_failure.replace(now).is_some_and(|at| {
+                breaker.worked_since(at) && (is_tenant_down || topic.has_worked_since(at))
+            });
+            if topic.has_worked_since(first_failure) {
+                observation.restarts = std::mem::take(&mut blame.is_topic_down);
+            } else if breaker.judge_topic(topic, blame, now) == Exhaustion::TopicDown {
+                blame.is_topic_down = true;
+            }
         }
         if self.is_unavailable {
             breaker.await_evidence(now);

@@ -106,7 +106,7 @@ impl Backpressure {
 
     /// Creates the budget account for a new epoch.
     pub(crate) fn open(&self) -> Account {
-        Account::new(self.policy.span)
+        Account::new(self.policy.span_max)
     }
 
     /// Checks that enough memory would be left even if all of the queue's next messages had to wait

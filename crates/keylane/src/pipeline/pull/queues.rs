@@ -17,7 +17,6 @@ use super::listed::Listed;
 use super::queue::{Queue, State};
 use crate::pipeline::route::router::Recipient;
 use crate::pipeline::shard::Sweep;
-use crate::pipeline::shared::readable;
 
 mod isolator;
 
@@ -414,11 +413,5 @@ impl Queues {
             queue.watch_newest(cx);
             queue.watch_uncommitted(cx);
         }
-    }
-
-    /// Passes each queue's successes on to the other queues of its topic. They show whether a
-    /// malformed message is an isolated case, or the start of a format change.
-    pub(super) fn share_readable(&self) {
-        readable::share(self.all.iter().filter_map(|queue| Some(&*queue.reading()?.epoch)));
     }
 }

@@ -514,7 +514,6 @@ impl SourceLoop {
         let is_working = matches!(self.health.status().0, SourceStatus::Working);
         let (queues, mut cx) = self.queues_and_context(source, now);
         queues.report_stalls(TICK.min(after), &cx);
-        queues.share_readable();
         if is_working {
             queues.repeat_commits(&mut cx);
         }

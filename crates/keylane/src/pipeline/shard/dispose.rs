@@ -193,7 +193,7 @@ impl Shard {
             // Use a timer to keep the retry out of the call that is being filled. That call may
             // have been admitted before the breaker opened.
             Exhaustion::Excused => Fate::Retry(Some(Reason::Backoff.until(now))),
-            Exhaustion::OverBudget => {
+            Exhaustion::OverBudget | Exhaustion::TopicDown => {
                 let (queue, offset, key) = self.name(&held);
                 let longest = self.settings.failure.delay(u32::MAX, &mut self.random);
                 let again_in = longest.max(requested_delay.unwrap_or_default()).min(LONGEST);
@@ -221,6 +221,9 @@ impl Shard {
     }
 
     pub(super) fn dispose(&mut self, held: Held, fate: Fate, now: Instant, out: &mut Effects) {
+        if let Some(claim) = held.tag.claim() {
+            claim.release();
+        }
         let ShardSettings { failure, refused, has_sink, .. } = self.settings;
         let (phase, exhausted) = (held.epoch.phase(), failure.exhausted);
         match decide(fate, phase, self.draining, Policy { exhausted, refused, has_sink }) {

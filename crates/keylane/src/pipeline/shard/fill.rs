@@ -389,6 +389,7 @@ impl Shard {
             self.fail_blamed(held, fill);
         } else if held.tag.route() == Route::Unroutable {
             let failure = Failure::of(error("the routing function failed"));
+            self.flow.shared.await_token(&held.message, &mut held.tag);
             self.fail(held, failure, fill.now, fill.out);
         } else {
             let error = error("no attempt is left");

@@ -10,7 +10,7 @@ use super::admit::ShardFlow;
 use super::{Call, Shard, Verdict, Verdicts};
 use crate::pipeline::shared::chunk::Tag;
 use crate::pipeline::shared::epoch::Epoch;
-use crate::pipeline::shared::failure::{Input, Restored};
+use crate::pipeline::shared::failure::{Input, Restored, Suspicion};
 use crate::pipeline::shared::history::PastFailure;
 
 impl Shard {
@@ -26,7 +26,7 @@ impl Shard {
                 }
             }
         }
-        if self.settings.failure.give_up_after.is_none() {
+        if !self.settings.failure.is_limited() {
             return;
         }
         let outage_time = self.flow.shared.outage_time(now);
@@ -37,13 +37,24 @@ impl Shard {
         let running = self.in_flight.messages().map(|it| (it.message, it.tag, it.epoch));
         for (message, tag, of) in waiting.chain(running) {
             let age = tag.failure().failing_for(outage_time, now);
-            let Some(age) = age.filter(|_| of.number == epoch.number) else { continue };
-            let is_suspect = tag.failure().suspicion().is_suspect;
+            let Suspicion { first_failure, is_suspect, is_topic_down, .. } =
+                tag.failure().suspicion();
+            if of.number != epoch.number || (age.is_none() && first_failure.is_none()) {
+                continue;
+            }
             // The wait of a malformed message does not count if it later fails for another reason.
             let is_refund_due =
                 tag.failure().malformed_since().is_some() || self.flow.shared.is_refund_due(tag);
             if is_suspect || !is_refund_due {
-                history.save(message, PastFailure { age, ended_at: now, openings, is_suspect });
+                let past = PastFailure {
+                    age,
+                    first_failure,
+                    ended_at: now,
+                    openings,
+                    is_suspect,
+                    is_topic_down,
+                };
+                history.save(message, past);
             }
         }
     }

@@ -10,10 +10,11 @@ use keylane_source::DeadLetterReason;
 use super::Shard;
 use super::dispose::Failure;
 use super::held::Held;
-use super::lane::{Reason, Watch};
+use super::lane::{Lane, Reason, Watch};
 use super::retry::{MALFORMED_CHECK_MAX, Retry, malformed_delay};
 use super::verdict::{Cause, Refusal};
 use crate::observer::Event;
+use crate::pipeline::flow::admission::Ground;
 use crate::pipeline::shared::effects::Effects;
 use crate::pipeline::shared::failure::Input;
 
@@ -73,7 +74,10 @@ impl Shard {
         now: Instant,
         out: &mut Effects,
     ) {
-        if self.admit_malformed(&held, now) {
+        // Without a sink, the message is not dead-lettered but counts as a failed attempt, which
+        // needs no budget.
+        let place = (&held.message, &mut held.tag, &*held.epoch);
+        if !self.settings.has_sink || self.flow.shared.admit_letter(Ground::Malformed, place, now) {
             let key = self.flow.key(&held.message, &held.tag, &held.epoch);
             self.flow.shared.keys.record_dead_letter(key);
             return self.dead_letter(held, DeadLetterReason::Listener(reason), now, out);
@@ -89,14 +93,6 @@ impl Shard {
         self.retry(held, Some(Reason::Watching(watch).until(now + again_in)), now, out);
     }
 
-    fn admit_malformed(&self, held: &Held, now: Instant) -> bool {
-        // Without a sink, the message is not dead-lettered but counts as a failed attempt, which
-        // needs no budget.
-        let waits_since = held.tag.failure().malformed_since();
-        !self.settings.has_sink
-            || self.flow.shared.admit_malformed(&held.message, &held.epoch, waits_since, now)
-    }
-
     /// Returns whether a message that was first found malformed at `since`, and last at `failed_at`,
     /// is due for another call. The message is always called again before it is dead-lettered. The
     /// reason is that the dead-letter budget gets room when another message succeeds, and this
@@ -108,23 +104,25 @@ impl Shard {
         failed_at: Instant,
         now: Instant,
     ) -> bool {
-        let flow = &self.flow;
-        let waits_since = held.tag.failure().malformed_since();
-        if flow.shared.has_room_for_malformed(&held.message, &held.epoch, waits_since) {
+        let Some(claim) = held.tag.claim() else { return true };
+        if claim.has_peer_recovered()
+            || self.flow.shared.reserve_token(&held.message, claim, &held.epoch)
+        {
             return true;
         }
-        if now < since + MALFORMED_CHECK_MAX {
-            return false;
-        }
-        let queue = &held.epoch.readable;
-        let failed_at = flow.shared.stamp(failed_at);
-        failed_at.is_some_and(|at| queue.has_succeeded_since(at)) || queue.take_turn(now)
+        // Truly invalid messages may take every token, so do not depend on one.
+        let longest = self.settings.failure.backoff_max.max(MALFORMED_CHECK_MAX);
+        (now >= failed_at + longest && claim.has_topic_succeeded())
+            || (now >= since + MALFORMED_CHECK_MAX && held.epoch.readable.take_turn(now))
     }
 
     /// Ends the waits for the dead-letter budget, after an operator has lifted it. Returns the
-    /// number of keys that were waiting.
-    pub(crate) fn retry_over_budget(&mut self) -> usize {
-        let keys = self.lanes.iter().filter(|lane| lane.is_over_budget()).count();
+    /// number of keys that were waiting for it, or for a breaker that `was_open`.
+    pub(crate) fn retry_over_budget(&mut self, was_open: bool) -> usize {
+        let has_failed =
+            |lane: &Lane| lane.first().is_some_and(|held| held.tag.last_error().is_some());
+        let was_waiting = |lane: &&Lane| lane.is_over_budget() || (was_open && has_failed(lane));
+        let keys = self.lanes.iter().filter(was_waiting).count();
         self.lanes.wake_over_budget();
         keys
     }

@@ -14,12 +14,11 @@ use super::verdict::{Cause, Scope};
 use super::{Call, Shard, Verdict, Verdicts};
 use crate::outcome::TicketId;
 use crate::pipeline::flow::KeyHash;
-use crate::pipeline::flow::admission::Flow;
+use crate::pipeline::flow::admission::{Flow, Ground};
 use crate::pipeline::flow::report::{CallReport, FailedMessage};
-use crate::pipeline::shared::chunk::{Route, Tag};
+use crate::pipeline::shared::chunk::Tag;
 use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::failure::{Exhaustion, Input, Observation, Reported};
-use crate::pipeline::shared::readable::Stamp;
 
 /// When a call started and ended, how long each message took, and whether it has timed out.
 #[derive(Clone, Copy)]
@@ -52,15 +51,14 @@ impl Shard {
         // because they are not in a lane yet.
         self.sync_flow(now);
         let flow = &mut self.flow;
+        let started = verdicts.begun_at.or(call.cut_from).unwrap_or(since);
+        flow.count_successes(call, verdicts, started);
         for (index, verdict) in verdicts.all.iter_mut().enumerate() {
             if matches!(verdict, Verdict::Rejected(_)) {
-                let place = (&call.messages[index], &*call.run(index).epoch);
+                let epoch = Arc::clone(&call.run(index).epoch);
+                let place = (&call.messages[index], &mut call.tags[index], &*epoch);
                 flow.judge_rejection(verdict, place, self.settings.has_sink, now);
             }
-        }
-        let started = verdicts.begun_at.or(call.cut_from).unwrap_or(since);
-        if flow.shared.judges_malformed {
-            record_readable(call, verdicts, flow.shared.stamp(started));
         }
         let is_idle = flow.shared.is_idle();
         if is_idle && verdicts.all.iter().all(Verdict::is_routine) {
@@ -82,15 +80,16 @@ impl Shard {
     ) {
         self.sync_flow(now);
         let flow = &mut self.flow;
-        flow.judge_rejection(verdict, (&held.message, &held.epoch), self.settings.has_sink, now);
+        let place = (&held.message, &mut held.tag, &*held.epoch);
+        flow.judge_rejection(verdict, place, self.settings.has_sink, now);
         let started = flow.tickets.remove(&ticket).unwrap_or(now);
-        if verdict.is_success() {
-            held.epoch.readable.record_success(&held.message, flow.shared.stamp(started));
+        if verdict.is_success() && flow.shared.counts_successes {
+            flow.shared.topics.get(held.message.topic()).record_successes(1, started);
+            flow.shared.keys.count_successes(flow.shard, 1);
         }
         let key = flow.key(&held.message, &held.tag, &held.epoch);
         let is_late = flow.shared.call_timeout.is_some_and(|timeout| now >= started + timeout);
         let took = now.saturating_duration_since(started);
-        flow.shared.keys.count_successes(flow.shard, usize::from(verdict.is_success()));
         if verdict.is_routine() && flow.shared.is_idle() {
             return;
         }
@@ -100,7 +99,7 @@ impl Shard {
             return flow.shared.keys.record_successes([key].into_iter());
         }
         let mut report = CallReport::new(started, took, is_late, &mut flow.latency);
-        add(&flow.shared, &mut report, (0, key), &held.tag, verdict);
+        add(&flow.shared, &mut report, (0, key), (&held.message, &held.tag), verdict);
         let is_excused = flow.shared.record(&mut report, now);
         observe(report, std::slice::from_mut(&mut held.tag));
         if is_excused {
@@ -115,13 +114,10 @@ impl Shard {
         error: &Arc<str>,
         now: Instant,
     ) -> Exhaustion {
-        if held.tag.route() == Route::Unroutable {
-            return Exhaustion::Confirmed;
-        }
         let flow = &self.flow;
         let key = flow.key(&held.message, &held.tag, &held.epoch);
-        let is_lifted = held.epoch.is_budget_lifted(held.message.offset());
-        let exhaustion = flow.shared.judge(key, &held.tag, &flow.view, is_lifted, now);
+        let place = (&held.message, &mut held.tag, &*held.epoch);
+        let exhaustion = flow.shared.judge(key, place, &flow.view, now);
         held.tag.apply(Input::Judged(exhaustion, error));
         exhaustion
     }
@@ -133,20 +129,48 @@ impl ShardFlow {
     fn judge_rejection(
         &self,
         verdict: &mut Verdict,
-        (message, epoch): (&Message, &Epoch),
+        place: (&Message, &mut Tag, &Epoch),
         has_sink: bool,
         now: Instant,
     ) {
         let Verdict::Rejected(reason) = verdict else { return };
         // Without a sink, the message is not dead-lettered but counts as a failed attempt, which
         // needs no budget.
-        let is_exempt = !has_sink || epoch.is_budget_lifted(message.offset());
-        *verdict = if is_exempt || self.shared.admit_rejected(now) {
+        *verdict = if !has_sink || self.shared.admit_letter(Ground::Rejected, place, now) {
             Verdict::DeadLetter(DeadLetterReason::Listener(Arc::clone(reason)))
         } else {
             let error = format!("{reason} (the dead-letter budget is used up)");
             Verdict::refused(error.into(), Cause::OverBudget)
         };
+    }
+
+    /// Counts a call's successful messages for the consumer and for their topics.
+    #[inline]
+    pub(super) fn count_successes(&self, call: &Call, verdicts: &Verdicts, started: Instant) {
+        if !self.shared.counts_successes {
+            return;
+        }
+        let has_succeeded =
+            |index: &usize| verdicts.all.get(*index).is_none_or(Verdict::is_success);
+        let mut total = 0;
+        let mut start = 0;
+        for run in &call.runs {
+            let succeeded = (start..start + run.len).filter(has_succeeded);
+            let count = if verdicts.all_done() { run.len } else { succeeded.clone().count() };
+            match self.shared.topic_of_queue(&run.epoch) {
+                Some(topic) if count > 0 => topic.record_successes(count, started),
+                Some(_) => {}
+                None => {
+                    for index in succeeded {
+                        let topic = self.shared.topics.get(call.messages[index].topic());
+                        topic.record_successes(1, started);
+                    }
+                }
+            }
+            total += count;
+            start += run.len;
+        }
+        self.shared.keys.count_successes(self.shard, total);
     }
 
     fn key_at(&self, call: &Call, index: usize) -> KeyHash {
@@ -223,10 +247,9 @@ impl ShardFlow {
         let is_last =
             messages.end == call.len() || matches!(verdict(messages.end), Verdict::Returned);
         let is_late = is_last && call.deadline().is_some_and(|deadline| now >= deadline);
-        let others = verdicts.all.get(messages.clone()).unwrap_or_default().iter();
-        let others = others.filter(|verdict| !verdict.is_success()).count();
-        self.shared.keys.count_successes(self.shard, messages.len() - others);
-        if others == 0 && !is_late && !call.billing.is_probe && !self.shared.wants_successes() {
+        let results = verdicts.all.get(messages.clone()).unwrap_or_default();
+        let has_succeeded = results.iter().all(Verdict::is_success);
+        if has_succeeded && !is_late && !call.billing.is_probe && !self.shared.wants_successes() {
             self.latency.add(took);
             if self.shared.tenants.is_some() && verdicts.all_done() {
                 // Defer recording the success until the call's end is reported to the tenant table.
@@ -285,7 +308,8 @@ impl ShardFlow {
         report.error = verdicts.whole.as_ref().map(|(error, _)| Arc::clone(error));
         for (index, key) in messages.clone().zip(keys) {
             let verdict = verdicts.all.get(index).unwrap_or(&Verdict::Done);
-            add(&self.shared, &mut report, (index, key), &call.tags[index], verdict);
+            let message = (&call.messages[index], &call.tags[index]);
+            add(&self.shared, &mut report, (index, key), message, verdict);
         }
         if call.billing.is_mixed() && verdicts.whole.is_some() {
             report.tenant = None; // The retries will show which tenant caused the failure.
@@ -299,26 +323,12 @@ impl ShardFlow {
     }
 }
 
-/// Records in each of the call's epochs the last message that succeeded, as evidence that the
-/// queue's messages can be decoded.
-fn record_readable(call: &Call, verdicts: &Verdicts, started: Option<Stamp>) {
-    let mut start = 0;
-    for run in &call.runs {
-        let has_succeeded =
-            |index: &usize| verdicts.all.get(*index).is_none_or(Verdict::is_success);
-        if let Some(index) = (start..start + run.len).rfind(has_succeeded) {
-            run.epoch.readable.record_success(&call.messages[index], started);
-        }
-        start += run.len;
-    }
-}
-
 /// Adds a message's verdict to the report of its call.
 fn add(
     flow: &Flow,
     report: &mut CallReport,
     (index, key): (usize, KeyHash),
-    tag: &Tag,
+    (message, tag): (&Message, &Tag),
     verdict: &Verdict,
 ) {
     report.tenant = report.tenant.take().or_else(|| tag.tenant().cloned());
@@ -327,7 +337,7 @@ fn add(
     report.was_suspect |= tag.failure().suspicion().is_suspect;
     let failed = |reported, is_refund_due| {
         let observation = Observation::new(reported, tag.failure().suspicion(), is_refund_due);
-        FailedMessage { index, key, observation }
+        FailedMessage { index, key, topic: flow.topics.get(message.topic()), observation }
     };
     match verdict {
         Verdict::Done | Verdict::Keep | Verdict::Commit => {

@@ -80,6 +80,8 @@ impl Shard {
         }
         if !verdicts.all_done() || !self.flow.shared.is_idle() {
             self.review_call(call, verdicts, since, now);
+        } else if self.flow.shared.counts_successes {
+            self.flow.count_successes(call, verdicts, verdicts.begun_at.unwrap_or(since));
         }
         if let Some((error, panicked)) = verdicts.whole.take() {
             let (shard, messages, error) = (self.settings.index, call.len(), error.to_string());

@@ -29,6 +29,7 @@ use super::outputs::Outputs;
 use super::readable::Readable;
 use super::reported_losses::ReportedLosses;
 use super::tenant_progress::TenantProgress;
+use super::topic::Topic;
 use super::turnstile::Turnstile;
 use crate::sync::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
@@ -60,9 +61,9 @@ pub(crate) struct Epoch {
     /// Keeps messages from running until the source thread allows it. Used only during crash
     /// isolation, the search for a message that kills the process.
     pub(crate) turnstile: Turnstile,
-    /// The newest messages that the listener has processed successfully. They show whether a
-    /// malformed message is an isolated case, or the start of a format change.
     pub(crate) readable: Readable,
+    /// The record of the queue's topic, once flow control has looked it up.
+    pub(crate) topic: OnceLock<Option<Arc<Topic>>>,
     /// Each tenant's highest finished offset.
     pub(crate) tenants: TenantProgress,
     pub(crate) reported_losses: ReportedLosses,
@@ -186,6 +187,7 @@ impl Epoch {
             outputs: Outputs::new(None),
             turnstile: Turnstile::default(),
             readable: Readable::default(),
+            topic: OnceLock::new(),
             tenants: TenantProgress::default(),
             reported_losses: ReportedLosses::default(),
             history: Arc::default(),

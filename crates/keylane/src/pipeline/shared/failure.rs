@@ -153,18 +153,25 @@ impl FailureState {
 
     fn refund(&mut self, attempts: &mut u32) {
         if !self.suspicion.is_suspect {
-            *attempts = 0;
-            self.failed_at = None;
-            self.is_exhausted = false;
+            self.restart(attempts);
         }
     }
 
+    fn restart(&mut self, attempts: &mut u32) {
+        *attempts = 0;
+        self.failed_at = None;
+        self.is_exhausted = false;
+    }
+
     fn observe(&mut self, attempts: &mut u32, observation: Observation) {
-        let Observation { reported, is_refund_due, suspicion, is_last_attempt } = observation;
+        let Observation { reported, is_refund_due, suspicion, is_last_attempt, restarts } =
+            observation;
         // The wait of a malformed message does not count if it now fails for another reason.
         let was_malformed =
             reported != Reported::Suspended && self.malformed_since.take().is_some();
-        if is_refund_due || was_malformed {
+        if restarts {
+            self.restart(attempts);
+        } else if is_refund_due || was_malformed {
             self.refund(attempts);
         }
         self.keeps_delay = matches!(reported, Reported::FailedWithDelay | Reported::Suspended);
@@ -173,13 +180,16 @@ impl FailureState {
     }
 
     fn judge(&mut self, attempts: &mut u32, exhaustion: Exhaustion, error: &Arc<str>) {
-        let is_retried = matches!(exhaustion, Exhaustion::Excused | Exhaustion::OverBudget);
+        let is_retried = !matches!(exhaustion, Exhaustion::Confirmed | Exhaustion::Undecided(_));
         self.is_exhausted = !is_retried;
         self.keeps_delay = false;
         *attempts = attempts.saturating_sub(is_retried.into());
         match exhaustion {
             Exhaustion::Excused => self.refund(attempts),
-            Exhaustion::OverBudget => self.note_error(Arc::clone(error), LastResult::Other),
+            Exhaustion::OverBudget | Exhaustion::TopicDown => {
+                self.suspicion.is_topic_down |= exhaustion == Exhaustion::TopicDown;
+                self.note_error(Arc::clone(error), LastResult::Other);
+            }
             Exhaustion::Confirmed | Exhaustion::Undecided(_) => {}
         }
     }
@@ -191,7 +201,9 @@ impl FailureState {
         }
         let Some(past) = past.filter(|past| past.is_suspect || !has_opened) else { return };
         self.suspicion.is_suspect |= past.is_suspect;
-        self.failed_at = Some(now.checked_sub(past.age).unwrap_or(now));
+        self.suspicion.first_failure = past.first_failure;
+        self.suspicion.is_topic_down = past.is_topic_down;
+        self.failed_at = past.age.map(|age| now.checked_sub(age).unwrap_or(now));
         self.outage_time = outage_time;
         self.postponed_at = None;
     }

@@ -17,13 +17,17 @@ use crate::sync::Mutex;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PastFailure {
     /// How long the message had been failing. This counts towards `give_up_after`.
-    pub(crate) age: Duration,
+    pub(crate) age: Option<Duration>,
+    /// When the message first failed. A later success shows that the message is at fault.
+    pub(crate) first_failure: Option<Instant>,
     /// When the message's epoch ended.
     pub(crate) ended_at: Instant,
     /// How many times the consumer's circuit breaker had opened when the epoch ended.
     pub(crate) openings: u64,
     /// Whether the message had failed while the downstream service was working.
     pub(crate) is_suspect: bool,
+    /// Whether the message had failed during an outage of its topic.
+    pub(crate) is_topic_down: bool,
 }
 
 #[derive(Debug, Default)]

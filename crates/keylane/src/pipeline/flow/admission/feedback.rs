@@ -69,7 +69,7 @@ impl Flow {
         tenant: Option<Standing>,
     ) -> bool {
         let Some(breaker) = state.limiter.breaker_mut() else { return false };
-        report.find_witnesses(breaker, state.now);
+        report.find_witnesses(breaker, tenant == Some(Standing::Down), state.now);
         if report.is_part {
             return report.record_in(breaker, Attribution::Nobody, 0, state.now);
         }

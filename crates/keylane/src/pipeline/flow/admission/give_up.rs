@@ -1,16 +1,15 @@
-//! Decides whether an exhausted, rejected or malformed message may be dead-lettered or skipped.
+//! Decides whether a message that is out of retries is at fault itself, or an outage explains its
+//! failures.
 
 use std::time::{Duration, Instant};
 
 use keylane_source::Message;
 
-use super::{Flow, State, View};
+use super::{Flow, Ground, State, View};
 use crate::pipeline::flow::KeyHash;
-use crate::pipeline::flow::letter_budget::LetterBudget;
-use crate::pipeline::shared::chunk::Tag;
+use crate::pipeline::shared::chunk::{Route, Tag};
 use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::failure::Exhaustion;
-use crate::pipeline::shared::readable::{Stamp, can_decode};
 
 impl Flow {
     /// Returns whether the breaker of the message's tenant has opened since the message first
@@ -41,37 +40,38 @@ impl Flow {
     }
 
     /// Decides what happens to a message that has exhausted its retries. `seen` is the last
-    /// [`View`] that the message's shard has applied. `is_lifted` means that the budget does not
-    /// apply to the message.
+    /// [`View`] that the message's shard has applied.
     pub(crate) fn judge(
         &self,
         key: KeyHash,
-        tag: &Tag,
+        (message, tag, epoch): (&Message, &mut Tag, &Epoch),
         seen: &View,
-        is_lifted: bool,
         now: Instant,
     ) -> Exhaustion {
-        self.update(now, |state| {
-            let exhaustion = self.check_breakers(state, tag, seen);
-            if exhaustion != Exhaustion::Confirmed {
-                return exhaustion;
-            }
-            let is_abandoned = tag.failure().suspicion().is_abandoned;
-            let admit = |budget: &mut LetterBudget, now| {
-                budget.admit_exhausted(is_abandoned, self.keys.successes(), now)
-            };
-            if self.gives_up && !is_lifted && !state.check_budget(admit) {
-                return Exhaustion::OverBudget;
-            }
-            self.keys.record_dead_letter(key);
-            if is_abandoned && let Some((table, tenant)) = self.tenants.as_ref().zip(tag.tenant()) {
-                // Let the tenant's next probe start at once. Each probe dead-letters or skips only
-                // one message, so the usual two probes per second would never clear the tenant's
-                // backlog.
-                table.probe_at_once(tenant, now);
-            }
-            exhaustion
-        })
+        // An unroutable message has had no call, so no outage explains its failures.
+        if tag.route() == Route::Unroutable {
+            let is_admitted = self.admit_letter(Ground::Unroutable, (message, tag, epoch), now);
+            return if is_admitted { Exhaustion::Confirmed } else { Exhaustion::OverBudget };
+        }
+        let exhaustion = self.update(now, |state| match self.check_breakers(state, tag, seen) {
+            Exhaustion::Confirmed => self.check_topic(state, message, tag, epoch),
+            other => other,
+        });
+        if exhaustion != Exhaustion::Confirmed {
+            return exhaustion;
+        }
+        if !self.admit_letter(Ground::OutOfRetries, (message, tag, epoch), now) {
+            return Exhaustion::OverBudget;
+        }
+        self.keys.record_dead_letter(key);
+        if tag.failure().suspicion().is_abandoned
+            && let Some((table, tenant)) = self.tenants.as_ref().zip(tag.tenant())
+        {
+            // Let the tenant's next probe start at once. Each probe dead-letters or skips only one
+            // message, so the usual two probes per second would never clear the tenant's backlog.
+            table.probe_at_once(tenant, now);
+        }
+        exhaustion
     }
 
     fn check_breakers(&self, state: &mut State, tag: &Tag, seen: &View) -> Exhaustion {
@@ -93,88 +93,34 @@ impl Flow {
         }
     }
 
-    /// Returns whether a message that the service has rejected may be dead-lettered.
-    pub(crate) fn admit_rejected(&self, now: Instant) -> bool {
-        self.update(now, |state| {
-            state.check_budget(|budget, now| budget.admit_rejected(self.keys.successes(), now))
-        })
-    }
-
-    /// Converts a time for a queue's record of successes. Returns `None` if no message has been
-    /// malformed yet, so that nothing needs the time.
-    #[inline]
-    pub(crate) fn stamp(&self, at: Instant) -> Option<Stamp> {
-        Some(Stamp::new(*self.first_malformed.get()?, at))
-    }
-
-    /// Returns whether a message that the listener has just found malformed may be dead-lettered.
-    /// `waits_since` is when the budget first refused it.
-    pub(crate) fn admit_malformed(
+    /// Checks for an outage of the message's topic, which other topics' successes hide from the
+    /// breaker.
+    fn check_topic(
         &self,
+        state: &mut State,
         message: &Message,
+        tag: &Tag,
         epoch: &Epoch,
-        waits_since: Option<Instant>,
-        now: Instant,
-    ) -> bool {
-        if !self.judges_malformed || self.is_exempt(message, epoch) {
-            return true;
-        }
-        let origin = *self.first_malformed.get_or_init(|| now);
-        let waits_since = waits_since.map(|since| Stamp::new(origin, since));
-        let queue = &epoch.readable;
-        let mut state = self.state.lock();
-        if queue.is_invalid(message, waits_since) {
-            if let Some(since) = waits_since {
-                queue.extend_run(message, since);
-            }
-            return true;
-        }
-        let is_admitted = state.check_budget(|budget, _| {
-            budget.admit_malformed(message, queue, self.keys.successes(), Stamp::new(origin, now))
-        });
-        if !is_admitted {
-            queue.await_success();
-        }
-        is_admitted
+    ) -> Exhaustion {
+        let is_guarded = self.gives_up
+            && self.letter_budget.is_some()
+            && !epoch.is_budget_lifted(message.offset());
+        let Some(breaker) = state.limiter.breaker().filter(|_| is_guarded) else {
+            return Exhaustion::Confirmed;
+        };
+        let topic = self.topics.get(message.topic());
+        let exhaustion = breaker.judge_topic(&topic, &tag.failure().suspicion(), state.now);
+        let waits = matches!(exhaustion, Exhaustion::TopicDown | Exhaustion::OverBudget);
+        state.metrics.over_budget += u64::from(waits);
+        exhaustion
     }
 
-    /// Returns whether a waiting message would be dead-lettered if it were found malformed again.
-    pub(crate) fn has_room_for_malformed(
-        &self,
-        message: &Message,
-        epoch: &Epoch,
-        waits_since: Option<Instant>,
-    ) -> bool {
-        let waits_since = waits_since.and_then(|since| self.stamp(since));
-        if self.is_exempt(message, epoch) || epoch.readable.is_invalid(message, waits_since) {
-            return true;
-        }
-        let has_room = self.state.lock().letter_budget.as_mut().is_none_or(|budget| {
-            budget.has_room_for_malformed(message, &epoch.readable, self.keys.successes())
-        });
-        if !has_room {
-            epoch.readable.await_success();
-        }
-        has_room
-    }
-
-    /// Returns whether a malformed message needs neither a proof nor room in the burst.
-    fn is_exempt(&self, message: &Message, epoch: &Epoch) -> bool {
-        epoch.is_budget_lifted(message.offset()) || self.has_outdated_format(message, epoch)
-    }
-
-    /// Returns whether the user's `decodable` function rejects this message, but has accepted a
-    /// later message of the same queue.
-    fn has_outdated_format(&self, message: &Message, epoch: &Epoch) -> bool {
-        let Some(is_decodable) = &self.decodable else { return false };
-        epoch.readable.precedes_decodable(message) && !can_decode(is_decodable, message)
-    }
-}
-
-impl State {
-    fn check_budget(&mut self, admit: impl FnOnce(&mut LetterBudget, Instant) -> bool) -> bool {
-        let is_admitted = self.letter_budget.as_mut().is_none_or(|budget| admit(budget, self.now));
-        self.metrics.over_budget += u64::from(!is_admitted);
-        is_admitted
+    /// Lets the failure policy apply although the breaker is open, because an operator has found the
+    /// messages at fault. Returns whether the breaker was open.
+    pub(crate) fn expire_breaker(&self, now: Instant) -> bool {
+        self.gives_up
+            && self.update(now, |state| {
+                state.limiter.breaker_mut().is_some_and(|breaker| breaker.expire_now(state.now))
+            })
     }
 }

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use super::Flow;
 use crate::config::{Effect, Rule, Subject};
+use crate::control::LIFT_BUDGET;
 use crate::health::{Problem, ProblemKind};
 use crate::observer::LONG_HOLD;
 
@@ -21,7 +22,13 @@ impl Flow {
     }
 
     pub(crate) fn breaker_problem(&self, now: Instant) -> Option<Problem> {
-        let (what, since) = self.state.lock().limiter.breaker()?.problem()?;
+        let (mut what, since) = self.state.lock().limiter.breaker()?.problem()?;
+        if self.gives_up && self.is_breaker_open() {
+            what = format!(
+                "{what}; if the service works and only poison messages are left, release them with \
+                 {LIFT_BUDGET}"
+            );
+        }
         let problem = Problem::new(ProblemKind::CircuitBreaker, None, what);
         Some(problem.lasting(now.saturating_duration_since(since)))
     }
@@ -68,10 +75,9 @@ impl Flow {
     }
 
     fn rejection_problem(&self, now: Instant) -> Option<Problem> {
-        let state = self.state.lock();
-        let (rejected, all) = state.letter_budget.as_ref()?.many_rejections(now)?;
+        let (invalid, all) = self.letter_budget.as_ref()?.lock().many_invalid(now)?;
         let what = format!(
-            "{rejected} of the last {all} messages were rejected and dead-lettered \
+            "{invalid} of the last {all} messages were given up as invalid \
              (`keylane dead-letters list` shows why; `dead_letter_budget.share` limits them)"
         );
         Some(Problem::new(ProblemKind::Rejections, None, what))

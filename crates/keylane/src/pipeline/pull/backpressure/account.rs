@@ -2,7 +2,7 @@
 
 use super::Limit;
 use super::budget::{Parked, Used};
-use super::span::{Span, SpanLimit};
+use super::span::Span;
 use super::stall::Stall;
 use crate::pipeline::shard::OVERHEAD;
 
@@ -26,7 +26,7 @@ pub(crate) struct Account {
 }
 
 impl Account {
-    pub(super) fn new(span: SpanLimit) -> Self {
+    pub(super) fn new(span_max: u64) -> Self {
         Self {
             used: Used::default(),
             parked: Parked::default(),
@@ -34,7 +34,7 @@ impl Account {
             oversize: 0,
             reserve_max: 0,
             limit: None,
-            span: Span::new(span),
+            span: Span::new(span_max),
             stall: Stall::default(),
         }
     }

@@ -169,7 +169,7 @@ mod tests {
     fn plan_for(window: usize, mut seen: Observation, now: Instant) -> (Plan, usize) {
         let policy = Policy::new(&Config { in_flight_max: 200, ..Config::default() });
         let mut budget = Budget::new(Used { messages: 200, bytes: 1 << 20 }, 200);
-        let mut account = Account::new(policy.span);
+        let mut account = Account::new(policy.span_max);
         budget.resize(window, std::iter::once(account.used));
         while budget.granting(&mut account.used).admit(1).is_ok() {}
         let resident = &mut seen.sweep.epochs.entry(1).or_default().resident;

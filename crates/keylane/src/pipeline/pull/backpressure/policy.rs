@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use keylane_source::FetchLimits;
 
-use super::span::SpanLimit;
 use crate::config::Config;
 
 /// The interval between sweeps of the shards while they find messages to park. It is short because
@@ -13,9 +12,6 @@ use crate::config::Config;
 /// simulation of 16 members that start together against a rate-limited service, an interval of 4 ms
 /// raises the rejected calls from 34 % to 37 %.
 pub(super) const PARKING_INTERVAL: Duration = Duration::from_millis(1);
-
-/// The interval of sweeps that only report head-of-line blocking.
-const REPORTING_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The maximum bytes per lane to read from the spill file at once. More would delay other lanes'
 /// reads.
@@ -26,7 +22,7 @@ const LANE_QUOTA_MAX: usize = 1 << 20;
 pub(super) struct Policy {
     pub(super) messages_max: usize,
     pub(super) memory: Memory,
-    pub(super) span: SpanLimit,
+    pub(super) span_max: u64,
     pub(super) fetch: FetchLimits,
     /// Whether the window's size adapts to the measured throughput.
     pub(super) has_timed_window: bool,
@@ -43,21 +39,20 @@ pub(super) struct Policy {
 
 impl Policy {
     pub(super) fn new(config: &Config) -> Self {
-        let (has_keys, parks) = (config.routing().is_some(), config.parks());
+        let parks = config.parks();
         // Tenants and `newest_per_key` benefit from reading ahead, so they keep the largest window.
         let reads_ahead = config.tenants.is_some() || config.newest_per_key.is_some();
-        let interval = if parks { PARKING_INTERVAL } else { REPORTING_INTERVAL };
         Self {
             messages_max: config.in_flight_max,
             memory: Memory(config.in_flight_bytes_max),
-            span: SpanLimit { max: config.span_max, extends: !config.span_is_explicit },
+            span_max: config.span_max,
             fetch: FetchLimits { messages: config.fetch_max, bytes: config.fetch_bytes_max },
-            has_timed_window: has_keys && !config.in_flight_is_explicit && !reads_ahead,
+            has_timed_window: parks && !config.has_in_flight_max && !reads_ahead,
             parks,
             spills: config.spill.is_some(),
             has_tenants: config.tenants.is_some(),
             shards: config.shards,
-            sweep_interval: has_keys.then_some(interval),
+            sweep_interval: parks.then_some(PARKING_INTERVAL),
             stall_after: config.stall_after,
         }
     }

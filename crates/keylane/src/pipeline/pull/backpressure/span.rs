@@ -1,8 +1,8 @@
 //! Limits the span: the number of messages that a queue admits past its first unfinished one.
 //!
 //! The limit bounds what a restart redelivers. Finished messages that commit metadata lists are not
-//! redelivered. So unless the user has set `span_max`, a full span is *extended*: it stops counting
-//! the messages that the metadata covers.
+//! redelivered. So a full span is *extended*: it stops counting the messages
+//! that the metadata covers.
 
 use std::time::{Duration, Instant};
 
@@ -12,40 +12,32 @@ use crate::pipeline::pull::tracker::Tracker;
 /// The delay is needed because each attempt has to build commit metadata.
 const EXTEND_AGAIN: Duration = Duration::from_millis(100);
 
-/// The option `span_max`.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct SpanLimit {
-    pub(super) max: u64,
-    /// Whether the span may be extended beyond `max`. False if the user has set the limit.
-    pub(super) extends: bool,
-}
-
 /// The limit of one epoch's span.
 #[derive(Debug)]
 pub(crate) struct Span {
-    limit: SpanLimit,
+    max: u64,
     extend_at: Option<Instant>,
 }
 
 impl Span {
-    pub(super) fn new(limit: SpanLimit) -> Self {
-        Self { limit, extend_at: None }
+    pub(super) fn new(max: u64) -> Self {
+        Self { max, extend_at: None }
     }
 
     pub(crate) fn max(&self) -> u64 {
-        self.limit.max
+        self.max
     }
 
     /// Returns whether the span is full and may be exceeded by a canary: one message whose call
     /// shows whether the downstream service works.
     pub(crate) fn takes_canary(&self, tracker: &mut Tracker) -> bool {
-        self.limit.extends && !tracker.has_room(self.max())
+        !tracker.has_room(self.max())
     }
 
     /// Returns whether the span is full and an attempt to extend it is due.
     pub(crate) fn needs_extension(&self, tracker: &mut Tracker, now: Instant) -> bool {
         let is_due = self.extend_at.is_none_or(|at| at <= now);
-        self.limit.extends && is_due && !tracker.has_room(self.max())
+        is_due && !tracker.has_room(self.max())
     }
 
     /// Stops counting the messages below the `reach` offset, because commit metadata can cover

@@ -68,7 +68,7 @@ impl SourceLoop {
         Err(ControlError::NotBlocked)
     }
 
-    /// Returns the number of keys that were waiting for the dead-letter budget.
+    /// Returns the number of keys that were waiting for the dead-letter budget or the breaker.
     pub(crate) fn lift_budget(&self) -> Result<usize, ControlError> {
         self.check_running()?;
         // Lift the budget first. A shard that is settling a call then either sees that, or has
@@ -76,9 +76,10 @@ impl SourceLoop {
         for queue in self.queues.iter() {
             queue.lift_budget();
         }
+        let was_open = self.flow().expire_breaker(self.shared.clock.now());
         let mut keys = 0;
         for cell in self.shards.iter() {
-            keys += cell.shard.lock().retry_over_budget();
+            keys += cell.shard.lock().retry_over_budget(was_open);
             cell.notify();
         }
         Ok(keys)

@@ -227,8 +227,9 @@ impl SourceLoop {
         let over_budget = self.shards.iter().filter_map(|cell| cell.shard.lock().over_budget());
         if let Some((keys, example)) = over_budget.reduce(|all, next| (all.0 + next.0, all.1)) {
             let what = format!(
-                "the dead-letter budget is used up; fix the cause or change `dead_letter_budget`, \
-                 or, if the messages themselves are invalid, dead-letter them with {LIFT_BUDGET}; \
+                "the dead-letter budget is used up; fix the cause, or, if the messages themselves \
+                 are invalid, dead-letter them with {LIFT_BUDGET}, and raise \
+                 `dead_letter_budget.share` if so many are usual; \
                  keys that keep retrying: {keys}, such as {example}"
             );
             problems.push(Problem::new(ProblemKind::DeadLetterBudget, None, what));

@@ -51,7 +51,7 @@ pub(in crate::pipeline::shard) enum Wait {
 pub(in crate::pipeline::shard) enum Reason {
     Backoff,
     /// The lane's first message is out of retries or was rejected, but the dead-letter budget is
-    /// used up.
+    /// used up or its topic is down.
     OverBudget,
     /// The timer triggers a periodic check of whether other messages have succeeded, which can end
     /// this wait.
@@ -70,9 +70,8 @@ pub(in crate::pipeline::shard) enum Reason {
 /// A wait that can end early when other messages succeed.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::pipeline::shard) enum Watch {
-    /// The message has been malformed since this time. It waits for another message to succeed.
-    /// Such a success shows that the topic's message format has not changed. `failed_at` is the end
-    /// of the message's last call.
+    /// The message has been malformed since this time. It waits for a token of the dead-letter
+    /// budget. `failed_at` is the end of the message's last call.
     Malformed { since: Instant, failed_at: Instant },
     /// The service has asked for no calls until this time. If another call succeeds, the request is
     /// assumed to have come from only one instance of the service, and the wait ends.

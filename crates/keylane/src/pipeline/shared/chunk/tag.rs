@@ -7,6 +7,7 @@ use bytes::Bytes;
 use keylane_source::{Message, Offset, QueueId};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use crate::pipeline::shared::claim::Claim;
 use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::failure::retry::Retry;
 use crate::pipeline::shared::failure::{FailureState, Input};
@@ -103,6 +104,8 @@ pub(crate) struct Extra {
     pub(crate) error: Option<Arc<str>>,
     /// Only [`Tag::apply`] changes this.
     pub(crate) failure: Option<Box<FailureState>>,
+    /// Set once the message waits for a token of the dead-letter budget.
+    pub(crate) claim: Option<Arc<Claim>>,
 }
 
 /// Identifies a lane within its epoch. A *lane* is a sequence of messages that must run in order.
@@ -217,6 +220,14 @@ impl Tag {
         };
         self.packed = self.packed % ATTEMPT + u64::from(attempts).min(u64::MAX / ATTEMPT) * ATTEMPT;
         retry
+    }
+
+    pub(crate) fn claim(&self) -> Option<&Claim> {
+        self.extra.as_ref()?.claim.as_deref()
+    }
+
+    pub(crate) fn set_claim(&mut self, claim: Claim) {
+        self.extra_mut().claim = Some(Arc::new(claim));
     }
 
     pub(crate) fn postponed_at(&self) -> Option<Instant> {

@@ -84,8 +84,13 @@ pub(crate) struct Suspicion {
     pub(crate) fetched_at: Option<Instant>,
     /// Whether the message has failed while the downstream service was working.
     pub(crate) is_suspect: bool,
-    /// Whether another call started and succeeded between the message's last two failures.
+    /// Whether another call of its topic started and succeeded between the message's last two
+    /// failures.
     pub(crate) is_witnessed: bool,
+    /// Whether the message has failed during an outage of its topic, and not since.
+    pub(crate) is_topic_down: bool,
+    /// Whether the message's tenant was down at its last failure, while others worked.
+    pub(crate) is_tenant_down: bool,
     /// Whether `give_up_after` has passed while the message's tenant was down and other tenants'
     /// calls succeeded.
     pub(crate) is_abandoned: bool,
@@ -98,6 +103,8 @@ impl Suspicion {
         fetched_at: None,
         is_suspect: false,
         is_witnessed: false,
+        is_topic_down: false,
+        is_tenant_down: false,
         is_abandoned: false,
     };
 }
@@ -120,6 +127,8 @@ pub(crate) struct Observation {
     pub(crate) suspicion: Suspicion,
     /// Whether the message gets no retry, because its key is dead or its tenant is down.
     pub(crate) is_last_attempt: bool,
+    /// Whether the message's retries start again, because an outage of its topic has ended.
+    pub(crate) restarts: bool,
 }
 
 impl Observation {
@@ -128,7 +137,7 @@ impl Observation {
             // Any message of the batch may have caused the failure, so do not blame the first.
             suspicion.first_failure = None;
         }
-        Self { reported, is_refund_due, suspicion, is_last_attempt: false }
+        Self { reported, is_refund_due, suspicion, is_last_attempt: false, restarts: false }
     }
 }
 
@@ -155,4 +164,7 @@ pub(crate) enum Exhaustion {
     Excused,
     /// The dead-letter budget is used up: the message is retried.
     OverBudget,
+    /// There is an outage of the message's topic: the message is retried, and its retries start
+    /// again after the outage.
+    TopicDown,
 }

@@ -114,6 +114,7 @@ fn each_judgement_of_an_exhausted_message() {
         (Exhaustion::Confirmed, 3, true),
         (Exhaustion::Undecided(SECOND), 3, true),
         (Exhaustion::OverBudget, 2, false),
+        (Exhaustion::TopicDown, 2, false),
         (Exhaustion::Excused, 0, false),
     ];
     for (exhaustion, attempts, is_exhausted) in table {
@@ -132,7 +133,14 @@ fn an_outage_since_the_last_epoch_discards_the_age_of_all_but_suspects() {
     for (is_suspect, has_opened, retry) in table {
         let mut rig = Rig::new();
         let now = rig.start + 20 * SECOND;
-        let past = Some(PastFailure { age: 10 * SECOND, ended_at: now, openings: 0, is_suspect });
+        let past = Some(PastFailure {
+            age: Some(10 * SECOND),
+            first_failure: None,
+            ended_at: now,
+            openings: 0,
+            is_suspect,
+            is_topic_down: false,
+        });
         let outage_time = rig.outage_time;
         rig.apply(Input::Restored(Restored {
             fetched_at: None,

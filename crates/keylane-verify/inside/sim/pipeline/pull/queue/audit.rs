@@ -30,7 +30,11 @@ impl Queue {
              were finished since"
         );
         let (span, most) = (tracker.span(), config.span_max);
-        ensure!(span <= most || !config.span_is_explicit, "{id}: a span of {span}, {most} allowed");
+        let has_canaries = config.failure.give_up_after.is_some();
+        ensure!(
+            span <= most || tracker.was_extended() || has_canaries,
+            "{id}: a span of {span}, {most} allowed"
+        );
         Ok(())
     }
 

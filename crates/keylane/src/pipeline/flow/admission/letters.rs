@@ -1,0 +1,137 @@
+//! Admits dead letters: gathers the facts that the [budget](crate::pipeline::flow::letter_budget)
+//! needs about a message, and keeps count of the messages that wait for it.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use keylane_source::Message;
+
+use super::Flow;
+use crate::pipeline::flow::letter_budget::{Counts, Request};
+use crate::pipeline::shared::chunk::Tag;
+use crate::pipeline::shared::claim::{Claim, Waiters};
+use crate::pipeline::shared::epoch::Epoch;
+use crate::pipeline::shared::readable::can_decode;
+use crate::pipeline::shared::topic::Topic;
+
+/// Why a message is to be dead-lettered or skipped.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Ground {
+    OutOfRetries,
+    Rejected,
+    Malformed,
+    Unroutable,
+}
+
+impl Flow {
+    /// Returns whether the budget lets a message be dead-lettered or skipped, and takes its tokens.
+    /// An invalid message that is refused waits for a token from then on.
+    pub(crate) fn admit_letter(
+        &self,
+        ground: Ground,
+        (message, tag, epoch): (&Message, &mut Tag, &Epoch),
+        now: Instant,
+    ) -> bool {
+        let Some(budget) = &self.letter_budget else { return true };
+        let is_admitted = if self.is_exempt(ground, message, epoch) {
+            true
+        } else if ground == Ground::OutOfRetries {
+            let is_abandoned = tag.failure().suspicion().is_abandoned;
+            budget.lock().take_exhausted(is_abandoned, self.keys.successes(), now)
+        } else {
+            let topic = self.topics.get(message.topic());
+            let mut budget = budget.lock();
+            if let Some(claim) = tag.claim() {
+                claim.release();
+            }
+            let is_admitted = budget.take_invalid(self.request(&topic), now);
+            if !is_admitted && tag.claim().is_none() {
+                tag.set_claim(Claim::new(topic));
+            }
+            is_admitted
+        };
+        if !is_admitted {
+            self.state.lock().metrics.over_budget += 1;
+        } else if let Some(claim) = tag.claim() {
+            claim.admit();
+        }
+        is_admitted
+    }
+
+    /// Lets an unroutable message wait for its token from its first failure on. Its retries can
+    /// outlast all successes of a backlog.
+    pub(crate) fn await_token(&self, message: &Message, tag: &mut Tag) {
+        let Some(budget) = &self.letter_budget else { return };
+        if self.gives_up && tag.claim().is_none() {
+            let topic = self.topics.get(message.topic());
+            let mut budget = budget.lock();
+            // Refill first, so that earlier successes do not fill the new room.
+            budget.refill_invalid(self.request(&topic));
+            tag.set_claim(Claim::new(topic));
+        }
+    }
+
+    /// Returns whether a waiting message would be dead-lettered if it were found malformed again,
+    /// and reserves its tokens if so.
+    pub(crate) fn reserve_token(&self, message: &Message, claim: &Claim, epoch: &Epoch) -> bool {
+        let Some(budget) = &self.letter_budget else { return true };
+        if self.is_exempt(Ground::Malformed, message, epoch) {
+            return true;
+        }
+        let topic = self.topics.get(message.topic());
+        let mut budget = budget.lock();
+        let has_token = budget.refill_invalid(self.request(&topic));
+        if has_token {
+            claim.reserve();
+        }
+        has_token
+    }
+
+    fn request(&self, topic: &Topic) -> Request {
+        let counts = |successes, waiters: &Waiters| Counts {
+            successes,
+            waiting: waiters.waiting(),
+            reserved: waiters.reserved(),
+        };
+        let [of_topic, of_consumer] = topic.waiters();
+        Request {
+            topic_index: topic.index(),
+            topic: counts(topic.successes(), of_topic),
+            consumer: counts(self.keys.successes(), of_consumer),
+        }
+    }
+
+    /// Returns whether a message needs no token.
+    fn is_exempt(&self, ground: Ground, message: &Message, epoch: &Epoch) -> bool {
+        epoch.is_budget_lifted(message.offset())
+            || match ground {
+                Ground::OutOfRetries | Ground::Unroutable => !self.gives_up,
+                Ground::Rejected => false,
+                Ground::Malformed => {
+                    !self.judges_malformed || self.has_outdated_format(message, epoch)
+                }
+            }
+    }
+
+    /// Returns whether the user's `decodable` function rejects this message, but has accepted a
+    /// later message of the same queue.
+    fn has_outdated_format(&self, message: &Message, epoch: &Epoch) -> bool {
+        let Some(is_decodable) = &self.decodable else { return false };
+        if epoch.readable.precedes_decodable(message) {
+            return !can_decode(is_decodable, message);
+        }
+        epoch.readable.await_decodable();
+        false
+    }
+
+    /// Returns the topic of all messages of a queue, or `None` for a RocketMQ retry queue, whose
+    /// messages belong to their original topics.
+    #[inline]
+    pub(crate) fn topic_of_queue<'a>(&self, epoch: &'a Epoch) -> Option<&'a Arc<Topic>> {
+        let find = || {
+            let name = epoch.queue.topic();
+            (!name.starts_with("%RETRY%")).then(|| self.topics.get(name))
+        };
+        epoch.topic.get_or_init(find).as_ref()
+    }
+}
