@@ -1,6 +1,7 @@
 //! `keylane log append`.
 
 use std::fs::File;
+use std::io::Write;
 
 use keylane_log::Log;
 use serde_json::json;
@@ -40,10 +41,50 @@ fn csv_rows_become_json_and_lines_stay_as_they_are() {
     assert_eq!(stored(&shell), expected);
 }
 
+fn appended(input: &[u8], options: &str) -> Vec<String> {
+    let shell = Shell::new();
+    std::fs::write(shell.path("input"), input).unwrap();
+    shell.run(&format!("log append log --topic t --partitions 1 --input input {options}"), 0);
+    stored(&shell)
+}
+
+#[test]
+fn a_numeric_key_keeps_every_digit() {
+    let keys = ["98765432109876543210", "98765432109876543211", "1.10", "-7"];
+    let lines = keys.map(|key| format!(r#"{{"id": {key}, "a/b": [0, {key}]}}"#));
+    let expected: Vec<_> =
+        keys.iter().zip(&lines).map(|(key, line)| format!("{key}={line}")).collect();
+    for field in ["id", "/a~1b/1"] {
+        assert_eq!(
+            appended(lines.join("\n").as_bytes(), &format!("--key-field {field}")),
+            expected
+        );
+    }
+}
+
+#[test]
+fn lines_may_be_utf_16_or_gzip() {
+    // The text is longer than any buffer, so that characters span their boundaries.
+    let lines: Vec<_> = (0..3_000).map(|n| format!("{{\"id\":\"\u{1f600}{n}\"}}")).collect();
+    let text = format!("\u{feff}{}\r\n", lines.join("\r\n"));
+    let little: Vec<_> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let big: Vec<_> = text.encode_utf16().flat_map(u16::to_be_bytes).collect();
+    let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    gzip.write_all(text.as_bytes()).unwrap();
+    let expected: Vec<_> = lines.iter().map(|line| format!("-={line}")).collect();
+    for input in [little, big, gzip.finish().unwrap()] {
+        assert_eq!(appended(&input, ""), expected);
+        assert_eq!(appended(&input, "--key-field id")[7], format!("\u{1f600}7={}", lines[7]));
+    }
+}
+
 #[test]
 fn invalid_input_names_its_line_and_appends_nothing() {
     let shell = Shell::new();
-    let cases: [(&[u8], _, _, _); 7] = [
+    let cases: [(&[u8], _, _, _); 10] = [
+        (b"a\nZo\xeb\n", "", 3, "line 2: not valid text"),
+        (b"a\0\n\0", "", 3, "line 1: not valid text"),
+        (b"\xff\xfea\0\0\xd8\n\0", "", 3, "not valid UTF-16LE"),
         (b"{\"k\": 1}\n", "--key k", 2, "use --key-field k"),
         (b"k,v\na,1\nb\n", "--key k", 3, "(line 3); nothing was appended"),
         (b"k,v\na,1\nb,\xff\n", "--key k", 3, "row 2 is not UTF-8"),

@@ -20,6 +20,10 @@ fn open(shell: &Shell) -> Log {
     log
 }
 
+fn shared_journal(shell: &Shell) -> std::path::PathBuf {
+    shell.path(&format!("log/redrive-{:016x}.journal", xxhash_rust::xxh3::xxh3_64(b"dead")))
+}
+
 fn sink(shell: &Shell) -> LogDeadLetters {
     LogDeadLetters::new(open(shell).producer("dead").unwrap())
 }
@@ -49,7 +53,7 @@ fn a_killed_redrive_resumes_without_loss() {
     dead_letter(&mut sink(&shell), &messages, "outage");
     let mut child = Process::spawn(&mut shell.command(REDRIVE)).unwrap();
     let journal = shell.path("keylane-redrive.journal");
-    while fs::metadata(&journal).map_or(0, |file| file.len()) < 1_000 {
+    while fs::metadata(shared_journal(&shell)).map_or(0, |file| file.len()) < 1_000 {
         if child.try_wait().unwrap().is_some() {
             break;
         }
@@ -57,8 +61,10 @@ fn a_killed_redrive_resumes_without_loss() {
     }
     child.kill();
     // Tear the last line too.
-    let lines = fs::read(&journal).unwrap();
-    fs::write(&journal, &lines[..lines.len() - 3]).unwrap();
+    for journal in [journal, shared_journal(&shell)] {
+        let lines = fs::read(&journal).unwrap();
+        fs::write(&journal, &lines[..lines.len() - 3]).unwrap();
+    }
 
     shell.run(REDRIVE, 0);
     assert_eq!(shell.json(REDRIVE)[0]["sent"], 0);
@@ -103,6 +109,61 @@ fn a_journal_of_release_3_prevents_duplicates() {
     let stored = read_all(&mut Log::open(shell.path("log")).unwrap(), "orders");
     let payloads: Vec<_> = stored.iter().map(|it| it.payload().unwrap()).collect();
     assert_eq!(payloads, [b"0", b"2", b"1", b"3"]);
+    // The sample's entries now count in other folders too.
+    let elsewhere = REDRIVE.replace("--log log", &format!("--log {}", shell.path("log").display()));
+    assert_fields(&Shell::new().json(&elsewhere)[0], json!({"sent": 0, "already_sent": 4}));
+}
+
+fn store_one_letter(shell: &Shell, message: Message) {
+    dead_letter(&mut sink(shell), &[message], "outage");
+}
+
+fn order() -> Message {
+    Message::new(QueueId::new("orders", 0), Offset::ZERO)
+}
+
+#[test]
+fn a_redrive_from_another_folder_sends_nothing_unless_asked_to() {
+    let shell = Shell::new();
+    store_one_letter(&shell, order());
+    assert_eq!(shell.json(REDRIVE)[0]["sent"], 1);
+    let other = Shell::new();
+    let settings = format!("log.folder = {:?}\ndead_letter_topic = 'dead'", shell.path("log"));
+    fs::write(other.path("hooks.toml"), settings).unwrap();
+    assert_eq!(other.json("dead-letters list --config hooks.toml")[0]["redriven"], true);
+    for (options, sent) in [("", 0), ("--journal new", 0), ("--again", 1)] {
+        let result = other.json(&format!("dead-letters redrive --config hooks.toml {options}"));
+        assert_eq!(result[0]["sent"], sent, "{options}");
+    }
+    assert_eq!(read_all(&mut open(&shell), "orders").len(), 2);
+}
+
+#[test]
+fn without_a_shared_journal_a_first_redrive_must_name_its_own() {
+    let shell = Shell::new();
+    store_one_letter(&shell, order());
+    fs::create_dir(shared_journal(&shell)).unwrap();
+    assert_eq!(shell.json(&format!("{REDRIVE} --dry-run"))[0]["sent"], 1);
+    shell.fails(REDRIVE, 2, "pass --journal");
+    assert_eq!(shell.json(&format!("{REDRIVE} --journal keylane-redrive.journal"))[0]["sent"], 1);
+    assert_eq!(shell.json(REDRIVE)[0]["sent"], 0);
+}
+
+#[test]
+fn json_shows_bytes_that_are_not_text_in_hex() {
+    let shell = Shell::new();
+    let headers: [(&[u8], Option<&[u8]>); 3] =
+        [(b"trace", Some(b"\xff\0")), (b"\xfe", None), (b"text", Some(b"ff00"))];
+    let headers = headers.map(|(name, value)| (name.to_vec(), value.map(<[u8]>::to_vec)));
+    store_one_letter(
+        &shell,
+        order().with_key(&b"\xfd"[..]).with_headers(headers.into_iter().collect()),
+    );
+    let letter = &shell.json("dead-letters show --log log --topic dead")[0];
+    let expected =
+        [json!(["trace", {"hex": "ff00"}]), json!([{"hex": "fe"}, null]), json!(["text", "ff00"])];
+    assert_eq!(letter["headers"].as_array().unwrap()[..3], expected);
+    assert_fields(letter, json!({"key": null, "key_hex": "fd", "routing_key": null}));
 }
 
 #[test]

@@ -36,7 +36,7 @@ impl Shell {
     fn command(&self, arguments: &str) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_keylane"));
         command.args(arguments.split_whitespace()).current_dir(&self.0);
-        command.env_remove("KEYLANE_KAFKA_PROPERTIES");
+        command.env("XDG_STATE_HOME", self.path("state")).env_remove("KEYLANE_KAFKA_PROPERTIES");
         command.env_remove("KEYLANE_ADMIN").env_remove("KEYLANE_ADMIN_TOKEN");
         command
     }

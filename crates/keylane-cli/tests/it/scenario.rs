@@ -42,6 +42,9 @@ impl Scenario<'_> {
         assert_eq!(redrive("--until 1h")["sent"], 0);
         assert_eq!(redrive("--key k0")["sent"], 4);
         assert_fields(&redrive(""), json!({"sent": 8, "already_sent": 4}));
+        // Another folder has no journal of its own.
+        std::fs::remove_file(shell.path("keylane-redrive.journal")).unwrap();
+        assert_fields(&redrive(""), json!({"sent": 0, "already_sent": 12}));
 
         let mut copies = self.wait_for(topic, 24);
         copies.retain(|message| message.offset().get() >= 6);

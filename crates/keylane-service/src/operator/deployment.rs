@@ -1,6 +1,7 @@
 //! Reads the broker connection from a service's own settings.
 
 use std::fmt;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use keylane::BoxError;
@@ -47,6 +48,12 @@ impl Deployment {
     /// Returns the kind of source: `kafka`, `rocketmq` or `log`.
     pub fn system(&self) -> &'static str {
         self.broker.name().kind
+    }
+
+    /// Returns the folder of the embedded log, if that is the source.
+    pub fn log_folder(&self) -> Option<PathBuf> {
+        let name = self.broker.name();
+        (name.kind == "log").then(|| name.address.into())
     }
 
     pub fn client(&self) -> Result<Box<dyn TopicClient>, BoxError> {

@@ -78,6 +78,16 @@ impl Connection {
         }
     }
 
+    /// Returns the folder of the embedded log, if that is the source.
+    pub(crate) fn log_folder(&self) -> Option<PathBuf> {
+        let is_broker =
+            self.kafka.is_some() || self.properties.is_some() || self.rocketmq.is_some();
+        if self.log.is_some() || is_broker {
+            return self.log.clone();
+        }
+        crate::process::deployment().ok()??.log_folder()
+    }
+
     /// Returns the source that `--config` or `--env-prefix` configures, but with the broker address
     /// from `--kafka` or `--rocketmq`, so that the configured login is reused. Returns `None`
     /// unless both kinds of options are given for the same kind of broker.

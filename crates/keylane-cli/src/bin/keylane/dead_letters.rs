@@ -20,7 +20,7 @@ use crate::output::{Progress, note, print};
 use crate::table::print_json;
 use crate::value;
 use decoded::Decoded;
-use journal::Journal;
+use journal::{Journal, Paths};
 
 /// The maximum number of rejected dead letters in text output. JSON output lists all of them.
 const REJECTED_SHOWN: usize = 20;
@@ -71,9 +71,10 @@ pub(crate) struct Selection {
     /// Selects what was dead-lettered before this time
     #[arg(long, value_name = "TIME", value_parser = value::time_ms)]
     until: Option<i64>,
-    /// The file that records redriven letters, so that the next redrive skips them
-    #[arg(long, value_name = "FILE", default_value = "keylane-redrive.journal")]
-    journal: PathBuf,
+    /// The file that records redriven letters, so that a redrive on another machine can skip them
+    /// [default: keylane-redrive.journal]
+    #[arg(long, value_name = "FILE")]
+    journal: Option<PathBuf>,
     #[command(flatten)]
     connection: Connection,
 }
@@ -98,7 +99,7 @@ pub(crate) struct RedriveFlags {
     /// The destination [default: the topic on which each message failed]
     #[arg(long, value_name = "TOPIC")]
     to: Option<String>,
-    /// Also sends the letters that the journal lists
+    /// Also sends the letters that were redriven before
     #[arg(long)]
     again: bool,
     #[command(flatten)]
@@ -142,6 +143,10 @@ impl Selection {
         Ok((client, letters))
     }
 
+    fn journals(&self) -> Paths {
+        Paths::new(self.journal.clone(), self.connection.log_folder(), &self.topic)
+    }
+
     fn query(&self) -> Query {
         let keys = self.key.iter().map(|key| key.as_bytes().to_vec());
         let keys = keys.chain(self.key_hex.iter().map(|key| key.to_vec()));
@@ -171,7 +176,7 @@ fn offsets(text: &str) -> std::result::Result<RangeInclusive<u64>, &'static str>
 }
 
 fn list(selection: &Selection, json: bool) -> Result {
-    let sent = journal::read(&selection.journal)?;
+    let sent = selection.journals().read()?;
     let (_, mut letters) = selection.read()?;
     let others =
         letters.extract_if(.., |it| it.reason().is_none() && it.origin_topic().is_none()).count();
@@ -194,7 +199,7 @@ fn show(flags: &ShowFlags, json: bool) -> Result {
     if flags.raw && json {
         return Err(Failure::Usage("--raw and --json exclude each other".to_owned()));
     }
-    let sent = journal::read(&flags.selection.journal)?;
+    let sent = flags.selection.journals().read()?;
     let (_, letters) = flags.selection.read()?;
     let decoded = || Decoded::all(flags, &letters);
     let object = |(letter, it)| contents::object(letter, &it, sent.contains(letter, None));
@@ -212,11 +217,12 @@ fn show(flags: &ShowFlags, json: bool) -> Result {
 }
 
 fn redrive(flags: &RedriveFlags, json: bool) -> Result {
-    let (path, to) = (&flags.selection.journal, flags.to.as_deref());
+    let journals = flags.selection.journals();
+    let to = flags.to.as_deref();
     let (mut client, mut letters) = flags.selection.read()?;
     let (journal, sent) = match flags.dry_run {
-        true => (None, journal::read(path)?),
-        false => Journal::open(path).map(|(journal, sent)| (Some(journal), sent))?,
+        true => (None, journals.read()?),
+        false => journals.open().map(|(journal, sent)| (Some(journal), sent))?,
     };
     let selected = letters.len();
     letters.retain(|letter| flags.again || !sent.contains(letter, to));
@@ -244,7 +250,7 @@ fn redrive(flags: &RedriveFlags, json: bool) -> Result {
             note(&format!("{}: {why}", listing::name(letter)));
         }
         let verb = if flags.dry_run { "dry run: would send" } else { "sent" };
-        print([format!("{verb} {count} of {selected}; {skipped} already in {}", path.display())])?;
+        print([format!("{verb} {count} of {selected}; {skipped} already redriven")])?;
     }
     match rejected.len() {
         0 => Ok(()),

@@ -41,8 +41,8 @@ pub(super) fn lines(letter: &Letter, decoded: &Decoded) -> Vec<String> {
 /// as hex if it is not UTF-8.
 pub(super) fn object(letter: &Letter, decoded: &Decoded, is_sent: bool) -> Value {
     let (message, mut object) = (letter.message(), listing::object(letter, is_sent));
-    let lossy = String::from_utf8_lossy;
-    let headers = message.headers().iter().map(|(name, it)| json!([lossy(name), it.map(lossy)]));
+    let headers =
+        message.headers().iter().map(|(name, value)| json!([exact(name), value.map(exact)]));
     let payload = message.payload().filter(|_| letter.payload_left_out().is_none());
     let text = payload.and_then(|payload| str::from_utf8(payload).ok());
     object["headers"] = headers.collect();
@@ -55,6 +55,11 @@ pub(super) fn object(letter: &Letter, decoded: &Decoded, is_sent: bool) -> Value
         }
     }
     object
+}
+
+/// Returns UTF-8 as a string, and other bytes as `{"hex": …}`.
+fn exact(bytes: &[u8]) -> Value {
+    str::from_utf8(bytes).map_or_else(|_| json!({ "hex": hex(bytes) }), Value::from)
 }
 
 pub(super) fn write_payload(letter: &Letter) -> Result {

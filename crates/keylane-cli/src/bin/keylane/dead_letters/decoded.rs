@@ -31,7 +31,7 @@ impl Decoded {
             let error = json.as_ref().err().or(key.as_ref().err()).map(ToString::to_string);
             let key = key.ok().flatten().filter(|key| Some(&**key) != message.key());
             let [key, json] = [key, json.ok().flatten()]
-                .map(|part| part.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()));
+                .map(|part| part.and_then(|bytes| String::from_utf8(bytes.into_owned()).ok()));
             Self { key, json, error }
         };
         Ok(letters.iter().map(decode).collect())

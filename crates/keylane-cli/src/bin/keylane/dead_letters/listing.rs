@@ -49,11 +49,12 @@ pub(super) fn object(letter: &Letter, is_sent: bool) -> Value {
         "partition": message.queue().index(),
         "offset": message.offset().get(),
         "time": time(letter),
-        "key": message.key().map(String::from_utf8_lossy),
+        "key": message.key().and_then(text),
         "key_hex": message.key().map(hex),
-        "routing_key": routing_key.as_deref().map(String::from_utf8_lossy),
+        "routing_key": routing_key.as_deref().and_then(text),
         "routing_key_hex": routing_key.as_deref().map(hex),
-        "tenant": tenant.as_deref().map(String::from_utf8_lossy),
+        "tenant": tenant.as_deref().and_then(text),
+        "tenant_hex": tenant.as_deref().map(hex),
         "origin_topic": letter.origin_topic(),
         "origin_partition": origin.map(|(queue, _)| queue.index()),
         "origin_offset": origin.map(|(_, offset)| offset.get()),
@@ -63,6 +64,10 @@ pub(super) fn object(letter: &Letter, is_sent: bool) -> Value {
         "payload_left_out": letter.payload_left_out(),
         "redriven": is_sent,
     })
+}
+
+fn text(bytes: &[u8]) -> Option<&str> {
+    str::from_utf8(bytes).ok()
 }
 
 /// Returns the text that identifies a dead letter in an error message.

@@ -1,15 +1,16 @@
 //! `keylane log append`: fills a topic of the embedded log from lines or CSV rows.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read};
 use std::path::PathBuf;
 
 use clap::Args;
-use keylane_cli::csv::{QueueBy, Rows};
+use keylane_cli::csv::{QueueBy, Rows, decode};
 use keylane_cli::{Failure, Result};
 use keylane_log::{Batch, Producer, Record};
-use serde_json::{Value, json};
+use serde_json::json;
+use serde_json::value::RawValue;
 
 use crate::output::{Progress, note, print};
 
@@ -47,6 +48,8 @@ pub(super) fn run(flags: &Flags, json: bool) -> Result {
             Err(error) => return Err(Failure::other(format!("read {name}"), error)),
         },
     };
+    let input =
+        decode::text(input).map_err(|error| Failure::other(format!("read {name}"), error))?;
     let count = match &flags.key {
         Some(key) => {
             let mut input = BufReader::new(input);
@@ -70,7 +73,7 @@ pub(super) fn run(flags: &Flags, json: bool) -> Result {
 
 /// Returns whether the input starts with `{"`, like a JSON object and unlike any CSV header.
 fn looks_like_json(start: &[u8]) -> bool {
-    let start = start.strip_prefix("\u{feff}".as_bytes()).unwrap_or(start).trim_ascii_start();
+    let start = start.trim_ascii_start();
     start.strip_prefix(b"{").is_some_and(|rest| rest.trim_ascii_start().starts_with(b"\""))
 }
 
@@ -117,24 +120,44 @@ fn lines(input: impl Read, field: Option<&str>, file: &str, writer: &mut Writer)
             Ok(_) => {}
             Err(error) => return Err(failed(error.to_string())),
         }
-        let text = line.strip_suffix(b"\n").unwrap_or(&line);
-        let text = text.strip_suffix(b"\r").unwrap_or(text);
-        let text = text.strip_prefix("\u{feff}".as_bytes()).filter(|_| number == 1).unwrap_or(text);
+        // UTF-16 without a byte order mark can be valid UTF-8, but then has NUL characters.
+        let text = str::from_utf8(&line).ok().filter(|text| !text.contains('\0'));
+        let text =
+            text.ok_or_else(|| failed("not valid text; convert the input to UTF-8".into()))?;
+        let text = text.strip_suffix('\n').unwrap_or(text);
+        let text = text.strip_suffix('\r').unwrap_or(text);
         if !text.trim_ascii().is_empty() {
             let key = field.map(|field| json_key(text, field)).transpose().map_err(failed)?;
-            writer.push(key.as_deref().map(str::as_bytes), text, field.is_some())?;
+            writer.push(key.as_deref().map(str::as_bytes), text.as_bytes(), field.is_some())?;
         }
     }
     Ok(())
 }
 
-fn json_key(text: &[u8], field: &str) -> std::result::Result<String, String> {
-    let value: Value = serde_json::from_slice(text).map_err(|it| format!("invalid JSON: {it}"))?;
-    match if field.starts_with('/') { value.pointer(field) } else { value.get(field) } {
-        Some(Value::String(key)) => Ok(key.clone()),
-        Some(Value::Number(key)) => Ok(key.to_string()),
-        _ => Err(format!("the field {field:?} is missing, or is not a string or a number")),
-    }
+/// Returns a string's value, or a number as it is written, because long ids do not fit a double.
+fn json_key(text: &str, field: &str) -> std::result::Result<String, String> {
+    let root = serde_json::from_str(text).map_err(|error| format!("invalid JSON: {error}"))?;
+    let found = match field.strip_prefix('/') {
+        None => member(root, field),
+        Some(pointer) => pointer.split('/').try_fold(root, |parent, token| {
+            let name = token.replace("~1", "/").replace("~0", "~");
+            member(parent, &name).or_else(|| item(parent, &name))
+        }),
+    };
+    let key = found.map(RawValue::get).and_then(|json| match json.as_bytes() {
+        [b'-' | b'0'..=b'9', ..] => Some(json.to_owned()),
+        _ => serde_json::from_str(json).ok(),
+    });
+    key.ok_or_else(|| format!("the field {field:?} is missing, or is not a string or a number"))
+}
+
+fn member<'a>(object: &'a RawValue, name: &str) -> Option<&'a RawValue> {
+    serde_json::from_str::<HashMap<String, &RawValue>>(object.get()).ok()?.remove(name)
+}
+
+fn item<'a>(array: &'a RawValue, index: &str) -> Option<&'a RawValue> {
+    let items: Vec<&RawValue> = serde_json::from_str(array.get()).ok()?;
+    items.get(index.parse::<usize>().ok()?).copied()
 }
 
 struct Writer {

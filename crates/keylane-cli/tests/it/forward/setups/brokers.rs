@@ -123,12 +123,8 @@ fn kafka_may_compact_the_input_but_not_the_dead_letters() {
     expect(&shell, &options, &["600 distinct keys; the topic is compacted", "check passed"]);
     let options = format!("{options} --dead-letter-topic {dead}");
     expect(&shell, &options, &[&format!("FAULT    the dead-letter topic {dead} is compacted")]);
-    let closed = super::reserve();
-    let unreachable = format!("http://{}", closed.local_addr().unwrap());
-    let member =
-        run(&shell, &options.replace(url, &unreachable).replace("--group ", "--group other-"));
-    wait_until("the report", || shell.output().contains("only the last letter of each key"));
-    drop(member);
+    let start = format!("forward --admin false --probes false --stop-at-end {options}");
+    shell.fails(&start, 2, "only the last letter of each key");
 
     let advice = AlterConfig::new(ResourceSpecifier::Topic(&dead)).set("cleanup.policy", "delete");
     runtime.block_on(admin.alter_configs([&advice], &AdminOptions::new())).unwrap();
