@@ -52,7 +52,7 @@ async fn main() -> Result<()> {
         .call_timeout(Duration::from_secs(20))
         .circuit_breaker(CircuitBreaker::default()) // Probes an outage, and resumes right after it.
         .failure(FailurePolicy::default().give_up_after(Duration::from_secs(600)))
-        .dead_letters(KafkaDeadLetters::new(producer, "orders-dead").fresh_timestamp(true))
+        .dead_letters(KafkaDeadLetters::new(producer, "orders-dead"))
         .dead_letter_budget(DeadLetterBudget::default()) // Bounds the damage of a bad release.
         .start(listen::async_handler(pool.build()?, store).open_max(32))?;
     let (stopper, consumer) = (consumer.stopper(), Arc::new(consumer));

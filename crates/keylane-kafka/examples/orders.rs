@@ -29,7 +29,7 @@ fn main() -> Result<(), Box<dyn Error>> {
             .failure(FailurePolicy::default().give_up_after(Duration::from_secs(600)))
             .circuit_breaker(CircuitBreaker::default())
             .dead_letter_budget(keylane::DeadLetterBudget::default())
-            .dead_letters(KafkaDeadLetters::new(producer, "orders-dead").fresh_timestamp(true))
+            .dead_letters(KafkaDeadLetters::new(producer, "orders-dead"))
             .start(listen::each(move |message, context| {
                 let account = str::from_utf8(message.key().unwrap_or_default())?;
                 let change = str::from_utf8(message.payload().unwrap_or_default())?;

@@ -40,6 +40,8 @@ const COMMITS: &str = "the engine commits finished messages itself";
 
 /// Properties that differ from librdkafka's defaults, unless the user sets them.
 const DEFAULTS: &[(&str, &str)] = &[
+    // As in Java's client. A broker does not check a batch when it serves it.
+    ("check.crcs", "true"),
     ("client.id", "keylane"),
     // librdkafka has one fetch in flight per broker. A fetch that waits at the end of a partition
     // delays the broker's other partitions for up to this many milliseconds.
@@ -86,7 +88,6 @@ pub struct KafkaSourceBuilder {
     properties: Properties,
     headers: bool,
     metadata_max: Option<usize>,
-    commit_topic_ids: bool,
     revoke_bound: Option<Duration>,
     broker_session_timeout: Option<Duration>,
     outputs: Option<(KafkaProducerBuilder, String)>,
@@ -107,7 +108,6 @@ pub(crate) struct Options {
     pub(crate) metadata_max: usize,
     /// The minimum time between the response to a commit request and the next request.
     pub(crate) commit_pause: Duration,
-    pub(crate) commit_topic_ids: bool,
     /// How long a revoke waits by default. The engine can extend the wait up to `revoke_max`.
     pub(crate) revoke_bound: Duration,
     pub(crate) revoke_max: Duration,
@@ -145,7 +145,6 @@ impl KafkaSourceBuilder {
             properties,
             headers: true,
             metadata_max: None,
-            commit_topic_ids: false,
             revoke_bound: None,
             broker_session_timeout: None,
             outputs: None,
@@ -192,7 +191,7 @@ impl KafkaSourceBuilder {
     ///
     /// These defaults differ from librdkafka's:
     ///
-    /// - `client.id` is `keylane`.
+    /// - `check.crcs` is `true`, and `client.id` is `keylane`.
     /// - `fetch.queue.backoff.ms` is 1 and at most 10, and `queued.min.messages` is at most 256. The
     ///   source buffers messages itself, and decides after each large response what to fetch next.
     ///
@@ -211,7 +210,7 @@ impl KafkaSourceBuilder {
     /// - `queued.max.messages.kbytes` is 16384. It limits prefetching across all partitions; the
     ///   source buffers three to five times as much during a catch-up.
     ///
-    /// As in librdkafka, `isolation.level` is `read_committed` and `check.crcs` is `false`.
+    /// As in librdkafka, `isolation.level` is `read_committed`.
     ///
     /// # Errors
     ///
@@ -309,25 +308,11 @@ impl KafkaSourceBuilder {
     /// the broker rejects metadata as too long.
     ///
     /// The engine lists finished messages above the committed offset there, so that a restart does
-    /// not redeliver them. A limit of 0 disables the list.
+    /// not redeliver them. The last 32 characters identify the topic, so that an offset of a deleted
+    /// topic is not applied to a new one of the same name. A limit of 0 disables both.
     #[must_use]
     pub fn metadata_max(mut self, characters: usize) -> Self {
         self.metadata_max = Some(characters);
-        self
-    }
-
-    /// Stores the topic's id in the last 32 characters of the commit metadata, and restarts a
-    /// partition if its commit has a different topic id. Default: off.
-    ///
-    /// A commit for a deleted topic can land on a new topic of the same name. Without the id, only
-    /// the member that sent the commit can correct the offset.
-    ///
-    /// Enable this option only once every member runs a version that supports it. Older versions
-    /// discard such metadata, and then duplicate outputs. Disable the option before you copy the
-    /// group's offsets to another cluster.
-    #[must_use]
-    pub fn commit_topic_ids(mut self, enabled: bool) -> Self {
-        self.commit_topic_ids = enabled;
         self
     }
 
@@ -421,7 +406,6 @@ impl KafkaSourceBuilder {
             headers: self.headers,
             metadata_max: self.metadata_max.unwrap_or(metadata_max),
             commit_pause,
-            commit_topic_ids: self.commit_topic_ids,
             revoke_bound,
             revoke_max,
             revoke_setting,

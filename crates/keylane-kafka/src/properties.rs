@@ -100,7 +100,32 @@ impl Properties {
                 return Err(Error::new(text));
             }
         }
-        self.check_tokens()
+        self.check_tokens()?;
+        self.check_protocol()
+    }
+
+    /// Rejects settings for TLS or a login without `security.protocol`, because librdkafka would
+    /// ignore them and connect in plain text.
+    fn check_protocol(&self) -> Result<(), Error> {
+        if self.find("security.protocol").is_some() {
+            return Ok(());
+        }
+        let first = |matches: fn(&str) -> bool| {
+            // A template leaves unused settings empty.
+            let mut set = self.set.iter().filter(|(_, value)| !value.trim().is_empty());
+            set.find(|(name, _)| matches(&property(name))).map(|(name, _)| name.as_str())
+        };
+        let login = first(|name| name.starts_with("sasl."));
+        let login = login.or(self.tokens.as_ref().map(|_| "oauth_token"));
+        let (name, protocol) = match (login, first(is_for_tls)) {
+            (Some(name), _) => (name, "sasl_ssl"),
+            (None, Some(name)) => (name, "ssl"),
+            (None, None) => return Ok(()),
+        };
+        Err(Error::new(format!(
+            "{name} is set without security.protocol, so the connection would be in plain text; \
+             set security.protocol to {protocol}, or to plaintext if that is intended"
+        )))
     }
 
     /// Checks that OAUTHBEARER has exactly one token provider, and that a provider is used only
@@ -203,6 +228,11 @@ fn plain(text: &str) -> String {
     text.trim().to_ascii_lowercase()
 }
 
+/// Whether a property configures TLS to the brokers, as `ssl.ca.location` and `ssl_ca` do.
+fn is_for_tls(property: &str) -> bool {
+    property.starts_with("ssl") || property.starts_with("enable.ssl.")
+}
+
 /// Checks whether a setting needs a capability that this librdkafka lacks. If so, returns the
 /// capability's name and the Cargo feature that adds it.
 fn lacking(property: &str, value: &str) -> Option<(&'static str, &'static str)> {
@@ -213,10 +243,8 @@ fn lacking(property: &str, value: &str) -> Option<(&'static str, &'static str)> 
         ("sasl.mechanisms", "oauthbearer") => ("sasl_oauthbearer", "TLS", "tls"),
         ("sasl.mechanisms", scram) if scram.starts_with("scram-") => ("sasl_scram", "TLS", "tls"),
         ("sasl.oauthbearer.method", "oidc") => ("oidc", "OIDC", "oidc"),
-        // This matches `ssl.ca.location`, `ssl_ca`, and `https.ca.location` for token endpoints.
-        (tls, _) if ["ssl", "enable.ssl.", "https."].iter().any(|start| tls.starts_with(start)) => {
-            ("ssl", "TLS", "tls")
-        }
+        // `https.ca.location` is for token endpoints.
+        (tls, _) if is_for_tls(tls) || tls.starts_with("https.") => ("ssl", "TLS", "tls"),
         _ => return None,
     };
     (!built_in(needed)).then_some((what, feature))

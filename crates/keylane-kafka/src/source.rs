@@ -261,7 +261,7 @@ impl Source for KafkaSource {
     }
 
     fn metadata_max(&self) -> usize {
-        self.committer.metadata_max(&self.options)
+        self.committer.metadata_max()
     }
 
     fn advice(&self, symptom: Symptom<'_>) -> Option<&'static str> {

@@ -51,7 +51,7 @@ fn kafka_analyze_list_and_redrive_leave_no_group() {
         topic: topic.clone(),
         dead: dead.clone(),
         client: &|| Box::new(KafkaTopics::new(&servers, &ClientProperties::default()).unwrap()),
-        sink: &|| Box::new(KafkaDeadLetters::new(producer(), &dead).fresh_timestamp(true)),
+        sink: &|| Box::new(KafkaDeadLetters::new(producer(), &dead)),
     }
     .run();
     shell.fails(&format!("analyze --kafka {servers} --topic {topic}-typo"), 3, "Unknown topic");

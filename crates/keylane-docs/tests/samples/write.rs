@@ -45,7 +45,7 @@ fn main() {
     let cluster = rdkafka::mocking::MockCluster::new(1).unwrap();
     cluster.create_topic("dead", 1, 1).unwrap();
     let producer = KafkaProducer::builder(cluster.bootstrap_servers()).build().unwrap();
-    let mut sink = KafkaDeadLetters::new(producer, "dead").fresh_timestamp(true);
+    let mut sink = KafkaDeadLetters::new(producer, "dead");
     let message = Message::new(QueueId::new("orders", 3), Offset::new(41).unwrap());
     let message = message.with_payload("x").with_timestamp_ms(1_700_000_000_000);
     let letter = DeadLetter::new(message, 4, DeadLetterReason::Listener("malformed".into()));

@@ -67,8 +67,31 @@ fn every_tls_setting_is_rejected_by_a_sentence_that_names_the_feature() {
         assert_eq!(producer.unwrap_err().to_string(), sentence);
     }
     assert!(builder().set("security.protocol", "plaintext").options().is_ok());
-    assert!(builder().set("security.protocol", "sasl_plaintext").options().is_ok());
-    assert!(builder().set("sasl.mechanism", "PLAIN").options().is_ok());
+    let login = builder().set("security.protocol", "sasl_plaintext");
+    assert!(login.set("sasl.mechanism", "PLAIN").options().is_ok());
+}
+
+#[test]
+fn tls_and_logins_need_a_security_protocol() {
+    for (name, value, protocol) in [
+        ("ssl.ca.location", "ca.pem", "ssl"),
+        ("enable.ssl.certificate.verification", "true", "ssl"),
+        ("sasl.password", "secret", "sasl_ssl"),
+    ] {
+        let error = properties(&[(name, value)]).check_protocol().unwrap_err().to_string();
+        let expected = format!(
+            "{name} is set without security.protocol, so the connection would be in plain text; \
+             set security.protocol to {protocol}, or to plaintext if that is intended"
+        );
+        assert_eq!(error, expected);
+        properties(&[(name, value), ("security.protocol", "plaintext")]).check_protocol().unwrap();
+        properties(&[(name, "")]).check_protocol().unwrap();
+    }
+    let producer = KafkaProducer::builder("127.0.0.1:1").set("sasl.username", "me").build();
+    for error in [rejected(builder().set("sasl.username", "me")), producer.unwrap_err().to_string()]
+    {
+        assert!(error.starts_with("sasl.username is set without security.protocol"), "{error}");
+    }
 }
 
 #[test]
@@ -162,7 +185,8 @@ fn tokens_come_from_one_place() {
     assert_eq!(text, "sasl.mechanism is \"plain\": oauth_token is for OAUTHBEARER alone");
     let config = with_function().client_config();
     assert_eq!(config.get("sasl.mechanisms"), Some("OAUTHBEARER"));
-    assert!(with_function().options().is_ok());
+    assert!(rejected(with_function()).starts_with("oauth_token is set without security.protocol"));
+    assert!(with_function().set("security.protocol", "sasl_ssl").options().is_ok());
 }
 
 #[test]

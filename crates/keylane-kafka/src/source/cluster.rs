@@ -17,6 +17,7 @@ mod reach;
 mod rebootstrap;
 mod recreation;
 mod replacement;
+mod topic_id;
 
 use catalog::Catalog;
 pub(super) use catalog::Listing;
@@ -26,8 +27,8 @@ pub(super) use growth::warn_of_growth;
 pub(super) use leaders::Leaders;
 use reach::Reachability;
 use recreation::Recreations;
-pub(super) use recreation::{ID_SUFFIX_LEN, split_topic_id, with_topic_id};
 pub(super) use replacement::{Action, Cause, Replacement};
+pub(super) use topic_id::{ID_SUFFIX_LEN, TopicId, split_topic_id, with_topic_id};
 
 /// What the source knows of the cluster: its reachability, its leaders, and which topics exist.
 pub(crate) struct Cluster {

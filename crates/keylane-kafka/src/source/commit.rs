@@ -53,9 +53,8 @@ impl Committer {
     }
 
     /// Returns how much commit metadata the engine may use.
-    pub(super) fn metadata_max(&self, options: &Options) -> usize {
-        let reserved = if options.commit_topic_ids { ID_SUFFIX_LEN } else { 0 };
-        self.metadata_max.saturating_sub(reserved)
+    pub(super) fn metadata_max(&self) -> usize {
+        self.metadata_max.saturating_sub(ID_SUFFIX_LEN)
     }
 
     pub(super) fn has_refused(&self) -> bool {

@@ -13,6 +13,7 @@ use std::collections::{HashMap, VecDeque};
 
 use keylane_source::{FetchLimits, Message, Position, QueueId, ResetCause, SeekTo, Watermark};
 
+use super::cluster::TopicId;
 use super::fetch::{Buffer, Progress, Slot};
 use super::offsets::{History, LeaderEpochs};
 
@@ -76,7 +77,7 @@ pub(crate) struct Queue {
     pub(crate) leader_epochs: LeaderEpochs,
     pub(crate) history: History,
     /// The id of the topic that the engine's offsets belong to.
-    pub(crate) topic_id: Option<String>,
+    pub(crate) topic_id: Option<TopicId>,
     pub(crate) progress: Progress,
     /// A problem such as an overdue commit. It is reported unless the partition's fetch is stalled.
     pub(crate) problem: Option<String>,

@@ -129,6 +129,20 @@ fn a_consumer_names_the_missing_acl() {
 }
 
 #[test]
+fn health_names_a_write_only_topic_beside_a_readable_one() {
+    for_each(&["classic", "consumer"], |user, protocol| {
+        user.allow_consuming();
+        user.allow(Write, Topic, &user.sink);
+        user.broker.fill(0, 0..1);
+        let source = user.source().subscribe([&user.topic, &user.sink]);
+        let (consumer, payloads) =
+            start(source.set("group.protocol", protocol), StartFrom::Earliest);
+        wait_for_denial(&consumer, &needs("Read", "topic", &user.sink));
+        wait_for("the readable topic is handled", || payloads.lock().len() == 1);
+    });
+}
+
+#[test]
 fn a_kip_848_member_warns_unless_it_may_read_its_session_timeout() {
     warnings("");
     for_each(&[true, false], |user, may_read| {

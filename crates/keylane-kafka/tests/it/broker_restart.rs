@@ -145,7 +145,7 @@ fn a_corrupt_batch_stalls_its_partition_visibly_until_it_is_repaired() {
         segment.write_all(&[byte]).unwrap();
     };
     write(b'x');
-    let source = KafkaSource::builder(&broker.servers, &broker.topic).set("check.crcs", "true");
+    let source = KafkaSource::builder(&broker.servers, &broker.topic);
     let builder = Consumer::builder(source.assign([(&broker.topic, 0)]).build().unwrap());
     // Otherwise health reports a problem about the missing keys.
     let builder = builder.no_key(keylane::NoKey::OneLane);

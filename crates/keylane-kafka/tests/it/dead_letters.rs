@@ -1,5 +1,6 @@
 //! Dead letters to a topic, and the producer's choice of partition.
 
+use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 
 use crate::cluster::Cluster;
 use crate::member::Member;
-use crate::observed::{wait_for_problem, warnings};
+use crate::observed::wait_for_problem;
 use crate::real_broker::Broker;
 
 /// Lets a test wait for the result of an `Ack`.
@@ -85,7 +86,6 @@ fn a_dead_letter_is_the_message_and_where_it_came_from() {
     let message = &member.messages.values().next().unwrap()[0];
     assert_eq!(message.key(), Some(&b"account-9"[..]));
     assert_eq!(message.payload(), Some(&b"withdraw 5"[..]));
-    assert_eq!(message.timestamp_ms(), Some(1_700_000_000_000));
     let headers: Vec<_> = message
         .headers()
         .iter()
@@ -131,9 +131,15 @@ fn a_letter_that_is_not_stored_is_answered_so() {
     again.wait().unwrap();
 }
 
-fn of_size(bytes: usize) -> DeadLetter {
+/// Returns bytes that do not compress.
+pub(crate) fn noise(bytes: usize) -> Vec<u8> {
+    let state = RandomState::new();
+    (0_u32..).flat_map(|n| state.hash_one(n).to_le_bytes()).take(bytes).collect()
+}
+
+fn with_payload(payload: Vec<u8>) -> DeadLetter {
     let message = Message::new(QueueId::new("orders", 3), Offset::new(41).unwrap());
-    let message = message.with_key("k").with_payload(vec![7; bytes]);
+    let message = message.with_key("k").with_payload(payload);
     DeadLetter::new(message, 1, DeadLetterReason::Listener("no".into()))
 }
 
@@ -142,45 +148,39 @@ fn what_javas_producer_sends_is_no_dead_letter_too_large() {
     let cluster = Cluster::new(1);
     let mut sink = KafkaDeadLetters::new(cluster.producer(), "t");
     let answer = Arc::new(Answer::default());
-    sink.send(of_size(1_048_000), answer.ack());
+    sink.send(with_payload(vec![7; 1_048_000]), answer.ack());
     answer.wait().unwrap();
 }
 
 #[test]
-fn a_letter_that_is_too_large_for_the_topic_goes_without_its_payload() {
+fn a_letter_that_is_too_large_for_the_topic_is_compressed_or_refused() {
     let small = [("max.message.bytes", "20000")];
     let Some(broker) = Broker::with_topic("letters", 1, &small) else { return };
-    let mut sink = KafkaDeadLetters::new(broker.producer(), &broker.topic);
-    let send = |sink: &mut KafkaDeadLetters, size: usize| {
-        let answer = Arc::new(Answer::default());
+    let sink = KafkaDeadLetters::new(broker.producer(), &broker.topic);
+    let mut sink = sink.close_timeout(Duration::from_secs(60));
+    let mut send = |payload: Vec<u8>| {
+        let letter = with_payload(payload);
         // Retry as the engine does.
         loop {
-            sink.send(of_size(size), answer.ack());
+            let answer = Arc::new(Answer::default());
+            sink.send(letter.clone(), answer.ack());
             match answer.wait() {
-                Err(error) if error.contains("one by one") => answer.result.lock().take(),
+                Err(error) if error.contains("one by one") => {}
                 result => return result,
-            };
+            }
         }
     };
-    for size in [100_000, 30_000, 10_000] {
-        send(&mut sink, size).unwrap();
-    }
-    let mut sink = sink.whole_only(true);
-    let error = send(&mut sink, 30_000).unwrap_err();
-    assert!(error.contains("Message size too large"), "{error}");
+    send(vec![7; 100_000]).unwrap();
+    send(vec![7; 30_000]).unwrap();
+    let error = send(noise(30_000)).unwrap_err();
+    assert!(error.contains("raise the topic's max.message.bytes"), "{error}");
+    send(noise(10_000)).unwrap();
+    send(vec![7; 50_000]).unwrap();
     let mut member = Member::joined(broker.source(), 1);
-    member.until("the letters are there", |m| m.count() == 3);
-    let letters = member.messages.values().next().unwrap();
-    let seen: Vec<_> = letters
-        .iter()
-        .map(|letter| {
-            let left_out = letter.headers().get("keylane-payload-left-out").flatten();
-            let left_out = left_out.map(|size| String::from_utf8(size.to_vec()).unwrap());
-            (letter.payload().map(<[u8]>::len), left_out)
-        })
-        .collect();
-    let left_out = |size: &str| (Some(0), Some(size.to_owned()));
-    assert_eq!(seen, [left_out("100000"), left_out("30000"), (Some(10_000), None)]);
+    member.until("the letters are there", |m| m.count() == 4);
+    let letters = &member.messages[&broker.queue(0)];
+    let sizes: Vec<_> = letters.iter().map(|letter| letter.payload().unwrap().len()).collect();
+    assert_eq!(sizes, [100_000, 30_000, 10_000, 50_000]);
     member.close().unwrap();
 }
 
@@ -261,47 +261,42 @@ fn a_producer_that_cannot_work_is_rejected() {
 }
 
 #[test]
-fn old_messages_that_keep_their_timestamp_raise_one_warning() {
-    let cluster = Cluster::new(1);
-    assert!(warnings("old-letters").is_empty());
-    let mut sink = KafkaDeadLetters::new(cluster.producer(), "old-letters");
-    for _ in 0..2 {
-        let answer = Arc::new(Answer::default());
-        sink.send(letter(), answer.ack());
-        answer.wait().unwrap();
-    }
-    let warned = warnings("old-letters");
-    assert!(matches!(&warned[..], [one] if one.contains("fresh_timestamp")), "{warned:?}");
-}
-
-#[test]
-fn a_fresh_timestamp_moves_the_original_into_a_header() {
-    let cluster = Cluster::new(1);
-    let mut sink = KafkaDeadLetters::new(cluster.producer(), "t").fresh_timestamp(true);
+fn a_letter_outlives_the_retention_of_its_message() {
+    let week = [("retention.ms", "604800000")];
+    let Some(broker) = Broker::with_topic("old-letters", 1, &week) else { return };
+    let mut sink = KafkaDeadLetters::new(broker.producer(), &broker.topic);
     let before = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis();
     let answer = Arc::new(Answer::default());
     sink.send(letter(), answer.ack());
     answer.wait().unwrap();
-    let mut member = Member::new(cluster.assigned(1));
+    let mut member = Member::new(broker.source());
     member.until("the letter is read", |m| m.count() == 1);
-    let stored = member.messages.values().flatten().next().unwrap();
+    let stored = &member.messages[&broker.queue(0)][0];
+    // The broker's retention compares this timestamp.
     assert!(stored.timestamp_ms() >= i64::try_from(before).ok());
     assert_eq!(stored.headers().get("keylane-origin-timestamp"), Some(Some(&b"1700000000000"[..])));
 }
 
 #[test]
 fn a_pattern_that_matches_the_dead_letter_topic_does_not_loop() {
-    let cluster = Cluster::new(1);
-    cluster.mock().create_topic("t-dead", 1, 1).unwrap();
-    cluster.fill(0, 0..1);
-    let source = KafkaSource::builder(cluster.servers(), "g").subscribe_pattern("^t.*");
+    let Some(broker) = Broker::with_topic("loop", 1, &[]) else { return };
+    let dead = format!("{}-dead", broker.topic);
+    broker.create(&dead, 1, &[]);
+    broker.fill(0, 0..1);
+    let source = KafkaSource::builder(&broker.servers, &broker.topic);
+    let source = source.subscribe_pattern(format!("^{}.*", broker.topic));
+    // Take longer than the delay after which a retry topic accepts its own letter.
+    let listener = listen::each(|_, _| {
+        std::thread::sleep(Duration::from_millis(1_100));
+        Ok(Outcome::DeadLetter("malformed".into()))
+    });
     let consumer = Consumer::builder(source.build().unwrap())
-        .dead_letters(KafkaDeadLetters::new(cluster.producer(), "t-dead"))
-        .start(listen::each(|_, _| Ok(Outcome::DeadLetter("malformed".into()))))
+        .dead_letters(KafkaDeadLetters::new(broker.producer(), &dead))
+        .start(listener)
         .unwrap();
-    wait_for_problem(&consumer, &["dead-letter loop", "t-dead"]);
-    let mut topics = KafkaTopics::new(cluster.servers(), &ClientProperties::default()).unwrap();
-    assert_eq!(topics.queues("t-dead").unwrap()[0].1.end.get(), 1);
+    wait_for_problem(&consumer, &["dead-letter loop", &dead]);
+    let mut topics = KafkaTopics::new(&broker.servers, &ClientProperties::default()).unwrap();
+    assert_eq!(topics.queues(&dead).unwrap()[0].1.end.get(), 1);
     consumer.stop(Duration::from_secs(30)).unwrap();
 }
 
@@ -311,7 +306,7 @@ fn only_a_retry_topic_takes_its_own_letters_and_only_after_a_delay() {
     let now_ms = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis();
     // A future time counts as recent, however slow the test is.
     let (long_ago, just_now) = (Some(now_ms - 60_000), Some(now_ms + 3_600_000));
-    for (whole_only, given_up_at, is_stored) in [
+    for (is_retry_topic, given_up_at, is_stored) in [
         (false, None, true), // Another cluster may have a topic of this name.
         (false, long_ago, false),
         (true, long_ago, true),
@@ -320,11 +315,11 @@ fn only_a_retry_topic_takes_its_own_letters_and_only_after_a_delay() {
         let header = given_up_at.map(|ms| (DeadLetter::GIVEN_UP_AT, Some(ms.to_string())));
         let message = Message::new(QueueId::new("t", 0), Offset::ZERO);
         let message = message.with_headers(header.into_iter().collect());
-        let mut sink = KafkaDeadLetters::new(cluster.producer(), "t").whole_only(whole_only);
+        let mut sink = KafkaDeadLetters::new(cluster.producer(), "t").retry_topic(is_retry_topic);
         let answer = Arc::new(Answer::default());
         let reason = DeadLetterReason::Listener("no".into());
         sink.send(DeadLetter::new(message, 1, reason), answer.ack());
-        assert_eq!(answer.wait().is_ok(), is_stored, "{whole_only}, {given_up_at:?}");
+        assert_eq!(answer.wait().is_ok(), is_stored, "{is_retry_topic}, {given_up_at:?}");
     }
 }
 

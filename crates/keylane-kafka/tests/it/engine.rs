@@ -6,6 +6,7 @@
 //! | --- | --- |
 //! | `backfill.rs` | nothing: where a consumer starts and ends, and its lag while it is paused |
 //! | `crashes.rs` | a message aborts the members of a group |
+//! | `encodings.rs` | a key's encoding changes |
 //! | `expiry.rs` | nothing, for longer than the broker keeps a commit |
 //! | `limits.rs` | long calls in a rebalance, a producer quota, oversized dead letters |
 //! | `outputs.rs` | members are killed, producers fenced, while listeners produce messages |
@@ -14,7 +15,9 @@
 //! | `repeats.rs` | nothing: a member is stopped in a call, and others take over |
 //! | `resets.rs` | records are deleted, a topic is recreated |
 //! | `restart.rs` | the broker is killed and comes back |
+//! | `sending.rs` | a producer is cut off or throttled |
 //! | `switch.rs` | an eager group changes to an incremental protocol |
+//! | `topic_ids.rs` | a commit belongs to a deleted topic, or to another cluster |
 //! | `topics.rs` | partitions are added, offsets reset, transactions aborted, a topic is compacted |
 //! | `upgrade.rs` | members of release 3 join and leave while a tenant is down |
 //! | `volume.rs` | 200,000 keyed messages, a million with `KEYLANE_DEEP=1`; a listener slower than the poll limit |
@@ -41,6 +44,7 @@ use crate::real_broker::{Broker, LOOKS_SOON, block_on};
 
 mod backfill;
 mod crashes;
+mod encodings;
 mod expiry;
 mod limits;
 mod outputs;
@@ -49,7 +53,9 @@ mod rebalances;
 mod repeats;
 mod resets;
 mod restart;
+mod sending;
 mod switch;
+mod topic_ids;
 mod topics;
 mod upgrade;
 mod volume;

@@ -1,4 +1,4 @@
-//! A running consumer's server addresses are redirected to another cluster.
+//! A group moves to another cluster, or its members' server addresses are redirected to one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -59,4 +59,26 @@ fn the_consumer_continues_at_that_clusters_commit() {
             });
         }
     });
+}
+
+#[test]
+fn a_new_process_continues_at_a_commit_that_was_copied_with_its_metadata() {
+    let [primary, mirror] = [(); 2].map(|()| Cluster::new(1));
+    primary.fill(0, 0..200);
+    mirror.fill(0, 0..210);
+    let consume = |cluster: &Cluster| {
+        let builder = Consumer::builder(cluster.assigned(1).build().unwrap()).stop_at_end(true);
+        builder.start(listen::each(|_, _| Ok(Outcome::Done))).unwrap().wait().unwrap().finished
+    };
+    let client = |cluster: &Cluster| -> BaseConsumer {
+        let mut config = ClientConfig::new();
+        config.set("bootstrap.servers", cluster.servers()).set("group.id", "g").create().unwrap()
+    };
+    assert_eq!(consume(&primary), 200);
+    let mut partitions = TopicPartitionList::new();
+    partitions.add_partition("t", 0);
+    let commit = client(&primary).committed_offsets(partitions, Duration::from_secs(60)).unwrap();
+    assert!(commit.elements()[0].metadata().contains(";topic-id="));
+    client(&mirror).commit(&commit, CommitMode::Sync).unwrap();
+    assert_eq!(consume(&mirror), 10);
 }

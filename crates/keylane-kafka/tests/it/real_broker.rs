@@ -184,6 +184,20 @@ pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
 }
 
 #[test]
+fn a_login_is_ignored_only_if_plain_text_is_explicit() {
+    let Some(broker) = Broker::with_topic("plain-text", 1, &[]) else { return };
+    let producer = KafkaProducer::builder(&broker.servers).set("sasl.username", "me");
+    let source = broker.source().set("sasl.username", "me");
+    for error in [producer.clone().build().unwrap_err(), source.clone().build().unwrap_err()] {
+        assert!(error.to_string().contains("without security.protocol"), "{error}");
+    }
+    let producer = producer.set("security.protocol", "plaintext").build().unwrap();
+    producer.send(Record::to(&broker.topic)).unwrap();
+    let mut member = Member::new(source.set("security.protocol", "plaintext"));
+    member.until("it is read", |member| member.count() == 1);
+}
+
+#[test]
 fn a_topic_is_created_once_with_its_partitions() {
     let Some(broker) = Broker::with_topic("created", 1, &[]) else { return };
     let (producer, name) = (broker.producer(), format!("{}-new", broker.topic));

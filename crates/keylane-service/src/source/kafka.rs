@@ -44,15 +44,13 @@ struct Table {
     broker_session_timeout: Option<Time>,
     headers: Option<bool>,
     metadata_max: Option<usize>,
-    commit_topic_ids: Option<bool>,
     dead_letters: LettersTable,
 }
 
 #[derive(Default, serde::Deserialize)]
 #[serde(deny_unknown_fields, default)]
 struct LettersTable {
-    fresh_timestamp: Option<bool>,
-    whole_only: Option<bool>,
+    retry_topic: Option<bool>,
     close_timeout: Option<Time>,
 }
 
@@ -155,8 +153,7 @@ impl Table {
         let session = self.broker_session_timeout.iter();
         let builder = session.fold(builder, |it, time| it.broker_session_timeout(time.0));
         let builder = self.headers.into_iter().fold(builder, Builder::headers);
-        let builder = self.metadata_max.into_iter().fold(builder, Builder::metadata_max);
-        self.commit_topic_ids.into_iter().fold(builder, Builder::commit_topic_ids)
+        self.metadata_max.into_iter().fold(builder, Builder::metadata_max)
     }
 }
 
@@ -243,12 +240,9 @@ impl Kafka {
     }
 
     fn sink(&self, topic: &str) -> Result<Sink, keylane::kafka::Error> {
-        let LettersTable { fresh_timestamp, whole_only, close_timeout } = self.letters;
+        let LettersTable { retry_topic, close_timeout } = self.letters;
         let sink = KafkaDeadLetters::new(self.producer.clone().build()?, topic);
-        // Default to a fresh timestamp: with the original one, retention could immediately delete
-        // the dead letter of an old message.
-        let sink = sink.fresh_timestamp(fresh_timestamp.unwrap_or(true));
-        let sink = whole_only.into_iter().fold(sink, KafkaDeadLetters::whole_only);
+        let sink = retry_topic.into_iter().fold(sink, KafkaDeadLetters::retry_topic);
         let sink = close_timeout.iter().fold(sink, |sink, time| sink.close_timeout(time.0));
         Ok(Sink(Box::new(sink)))
     }

@@ -5,9 +5,9 @@
 //! id. The source drains the log between reading messages and delivering them, so no message of the
 //! new topic is delivered before the reset. Polling the topic id could not guarantee that.
 //!
-//! Commits identify the topic by name, so an old offset can be stored for the new topic. With
-//! `commit_topic_ids`, commit metadata ends with the id of the topic that the offset belongs to,
-//! and the next owner compares that id with the topic's current id.
+//! Commits identify the topic by name, so an old offset can be stored for the new topic. Commit
+//! metadata therefore ends with the [`TopicId`] that the offset belongs to, and the next owner
+//! compares that id with the topic's current id.
 //!
 //! A mirror cluster behind the same address also has different topic ids. librdkafka logs each
 //! response's cluster id before its topics. No position is valid on another cluster, so the source
@@ -19,29 +19,12 @@ use std::time::{Duration, Instant};
 
 use keylane_source::{Commit, QueueId, Watermark};
 
-use super::Cluster;
+use super::{Cluster, ID_SUFFIX_LEN, TopicId};
 use crate::source::context::Context;
 use crate::source::queues::{Phase, Queue, Queues};
 
 /// The id of a topic before its first metadata, and on brokers without topic ids.
 const NO_ID: &str = "AAAAAAAAAAAAAAAAAAAAAA";
-
-/// Precedes the topic id in commit metadata.
-const ID_MARKER: &str = ";topic-id=";
-pub(crate) const ID_SUFFIX_LEN: usize = ID_MARKER.len() + NO_ID.len();
-
-/// Splits stored commit metadata into the engine's part and the topic id.
-pub(crate) fn split_topic_id(metadata: &str) -> (&str, Option<&str>) {
-    match metadata.rsplit_once(ID_MARKER) {
-        Some((rest, id)) if id.len() == NO_ID.len() => (rest, Some(id)),
-        _ => (metadata, None),
-    }
-}
-
-pub(crate) fn with_topic_id(mut commit: Commit, id: Option<&str>) -> Commit {
-    commit.metadata.extend(id.into_iter().flat_map(|id| [ID_MARKER, id]));
-    commit
-}
 
 /// How long the last commit for a deleted topic is remembered. If the same offset is found after
 /// this time, it is more likely to be another member's progress in the recreated topic.
@@ -59,6 +42,9 @@ pub(crate) struct Recreations {
     /// The latest id of each topic.
     ids: HashMap<String, String>,
     has_logged_missing_id: bool,
+    /// Whether a commit of the group had a plain id. Members of 0.1 that write those take any other
+    /// text for a deleted topic, and would replay the partition. So this member writes them too.
+    uses_plain_ids: bool,
     last_commits: HashMap<QueueId, LastCommit>,
     /// The last commits for deleted topics. Commits identify a topic by name, so they may have been
     /// stored for the recreated topic.
@@ -92,8 +78,29 @@ impl Recreations {
         Some(previous)
     }
 
-    pub(crate) fn is_of_this_cluster(&self, topic_id: &str) -> bool {
-        self.seen_ids.contains(topic_id) || !self.foreign_ids.contains(topic_id)
+    /// Returns the topic's current id, in the form that the group's commits have.
+    fn current_id(&self, topic: &str) -> Option<TopicId> {
+        let id = self.ids.get(topic)?;
+        Some(if self.uses_plain_ids { TopicId::plain(id) } else { self.qualify(id) })
+    }
+
+    fn qualify(&self, topic_id: &str) -> TopicId {
+        TopicId::qualified(self.cluster_id.as_deref().unwrap_or_default(), topic_id)
+    }
+
+    /// Returns whether `id` belongs to an earlier topic of this name on this cluster. An id from
+    /// another cluster comes with an offset that was copied, and is valid.
+    fn is_deleted(&self, topic: &str, id: &TopicId) -> bool {
+        let Some(current) = self.ids.get(topic) else { return false };
+        match id.as_plain() {
+            Some(id) => {
+                id != current && (self.seen_ids.contains(id) || !self.foreign_ids.contains(id))
+            }
+            None => {
+                let current = self.qualify(current);
+                *id != current && id.cluster() == current.cluster()
+            }
+        }
     }
 
     /// Returns whether the partition's topic was read on another cluster. Returns `true` only once
@@ -171,11 +178,28 @@ impl Cluster {
         affected.map(|(queue, _)| queue).collect()
     }
 
-    /// Whether the partition's offsets belong to a deleted topic. If the partition has no topic id
-    /// yet, it is given the topic's current id.
+    /// Records the topic id of a partition's committed offset.
+    pub(crate) fn on_committed_id(&mut self, state: &mut Queue, id: TopicId) {
+        self.recreations.uses_plain_ids |= id.as_plain().is_some();
+        state.topic_id = Some(id);
+    }
+
+    /// Whether the partition's offsets belong to a deleted topic. Otherwise the partition is given
+    /// the topic's current id, if that is known.
     pub(crate) fn has_other_topic_id(&self, queues: &mut Queues, queue: QueueId) -> bool {
-        let known = queues.get_mut(queue).zip(self.recreations.ids.get(queue.topic()));
-        known.is_some_and(|(state, id)| state.topic_id.get_or_insert_with(|| id.clone()) != id)
+        let Some(state) = queues.get_mut(queue) else { return false };
+        if state.topic_id.as_ref().is_some_and(|id| self.recreations.is_deleted(queue.topic(), id))
+        {
+            return true;
+        }
+        self.adopt_current_id(queue, state);
+        false
+    }
+
+    fn adopt_current_id(&self, queue: QueueId, state: &mut Queue) {
+        if let Some(id) = self.recreations.current_id(queue.topic()) {
+            state.topic_id = Some(id);
+        }
     }
 
     /// Returns the topic id to store with a commit, if any.
@@ -184,7 +208,7 @@ impl Cluster {
         cx: &Context<'_>,
         queue: QueueId,
         metadata_max: usize,
-    ) -> Option<String> {
+    ) -> Option<TopicId> {
         let state = cx.queues.get(queue)?;
         if state.read.is_some()
             && state.topic_id.is_none()
@@ -194,16 +218,21 @@ impl Cluster {
                 "kafka: no topic id is known for {queue}; a recreated topic may go unnoticed"
             );
         }
-        let fits = metadata_max >= ID_SUFFIX_LEN;
-        state.topic_id.clone().filter(|_| cx.options.commit_topic_ids && fits)
+        if metadata_max < ID_SUFFIX_LEN {
+            return None;
+        }
+        let id = state.topic_id.clone()?;
+        if self.recreations.is_deleted(queue.topic(), &id) {
+            return Some(id);
+        }
+        // The form may have changed since the partition was opened.
+        self.recreations.current_id(queue.topic()).or(Some(id))
     }
 
     /// Records a seek by the engine, whose offsets then belong to the topic that exists now.
     pub(crate) fn on_seek(&mut self, queue: QueueId, state: &mut Queue) {
         self.deletions.forget(queue.topic());
-        if let Some(id) = self.recreations.ids.get(queue.topic()) {
-            state.topic_id = Some(id.clone());
-        }
+        self.adopt_current_id(queue, state);
     }
 }
 

@@ -16,7 +16,7 @@ use super::Committer;
 use super::outputs::Outgoing;
 use crate::acl;
 use crate::native::{Client, Code, Partition, Tag, list_at, list_committing};
-use crate::source::cluster::{Cluster, with_topic_id};
+use crate::source::cluster::{Cluster, TopicId, with_topic_id};
 use crate::source::context::Context;
 use crate::source::queues::{Epoch, Phase, Queues};
 use crate::source::requests::{Request, Requests};
@@ -34,7 +34,7 @@ pub(crate) struct Pending {
     /// the partition, or the commit was cancelled.
     epoch: Option<Epoch>,
     pub(super) leader_epoch: Option<i32>,
-    topic_id: Option<String>,
+    topic_id: Option<TopicId>,
     /// How often the commit was refused, or a lookup failed to show its outcome.
     pub(super) refused: u32,
     /// Whether the commit's topic needs a separate request, to find out which topic is unknown or
@@ -49,7 +49,7 @@ impl Pending {
 
     /// Returns the commit as the broker stores it, with the topic id in its metadata.
     pub(super) fn to_stored(&self) -> Commit {
-        with_topic_id(self.commit.clone(), self.topic_id.as_deref())
+        with_topic_id(self.commit.clone(), self.topic_id.as_ref())
     }
 
     /// Whether the engine still owns the partition, in the epoch in which it requested the commit.

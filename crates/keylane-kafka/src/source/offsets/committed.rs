@@ -89,10 +89,9 @@ impl Offsets {
             state.history.on_committed(watermark, metadata);
             let found = result.iter().flatten().find(|one| one.queue == queue);
             state.leader_epochs.record(watermark.into(), found.and_then(|one| one.leader_epoch));
-            let id = found.and_then(|one| split_topic_id(&one.metadata).1);
-            match id.filter(|id| cluster.recreations().is_of_this_cluster(id)) {
-                Some(id) if cx.options.commit_topic_ids => state.topic_id = Some(id.into()),
-                _ => is_stale = cluster.recreations().is_stale(queue, watermark, now),
+            match found.and_then(|one| split_topic_id(&one.metadata).1) {
+                Some(id) => cluster.on_committed_id(state, id),
+                None => is_stale = cluster.recreations().is_stale(queue, watermark, now),
             }
         } else if matches!(committed, Committed::None) {
             state.history = History::default();

@@ -8,8 +8,9 @@ use keylane::{Consumer, Event, Outcome, Output, listen};
 use keylane_kafka::{KafkaDeadLetters, KafkaProducer, KafkaSource, KafkaSourceBuilder, Record};
 
 use super::{ANSWER, STOP, Stage};
+use crate::dead_letters::noise;
 use crate::member::Member;
-use crate::observed::{Shared, events, wait_for, warnings};
+use crate::observed::{Shared, events, wait_for};
 use crate::real_broker::Broker;
 
 /// Returns the events of a member whose only call continues for `call` into a rebalance.
@@ -60,7 +61,7 @@ fn a_call_that_outlasts_the_revoke_bound_is_reported() {
 }
 
 /// Sets a quota for a client id. Returns `None` if the test must be skipped.
-fn set_quota(servers: &str, client: &str, name: &str, value: &str) -> Option<()> {
+pub(super) fn set_quota(servers: &str, client: &str, name: &str, value: &str) -> Option<()> {
     let Some(jars) = std::env::var_os("KEYLANE_KAFKA_JARS") else {
         keylane_testkit::skipped!("needs Kafka's own client, KEYLANE_KAFKA_JARS=folder/*");
         return None;
@@ -118,27 +119,32 @@ fn outputs_are_stored_under_a_producer_quota() {
 }
 
 #[test]
-fn a_large_compressed_message_is_dead_lettered_whole_or_with_a_warning() {
-    for (codec, size, warned) in [("none", 0, 1), ("zstd", 1_500_000, 0)] {
-        let Some(stage) = Stage::new("compressed", 1, &[]) else { return };
-        let Some(retries) = Broker::with_topic("compressed-retry", 1, &[]) else { return };
-        let producer = |codec| {
-            KafkaProducer::builder(&retries.servers).set("compression.type", codec).build().unwrap()
-        };
-        let gzip = producer("gzip");
-        gzip.send(Record::to(&stage.broker.topic).payload(&vec![7; 1_500_000])).unwrap();
-        let left_out = format!("{} without its payload", retries.topic);
-        assert!(warnings(&left_out).is_empty());
-        let sink = KafkaDeadLetters::new(producer(codec), &retries.topic).close_timeout(ANSWER);
-        let source = stage.broker.source().set("session.timeout.ms", "45000");
-        let consumer = Consumer::builder(source.build().unwrap())
-            .dead_letters(sink)
-            .start(listen::each(|_, _| Ok(Outcome::DeadLetter("retry later".into()))))
-            .unwrap();
-        let mut reader = Member::new(retries.source());
-        reader.until("the dead letter is read", |m| m.count() > 0);
-        consumer.stop(STOP).unwrap();
-        assert_eq!(reader.messages[&retries.queue(0)][0].payload().unwrap().len(), size);
-        assert_eq!(warnings(&left_out).len(), warned);
+fn a_large_message_is_dead_lettered_whole_or_blocks_its_key() {
+    let roomy = [("max.message.bytes", "2000000")];
+    let Some(stage) = Stage::new("compressed", 1, &roomy) else { return };
+    let Some(dead) = Broker::with_topic("compressed-dead", 1, &[]) else { return };
+    let gzip = KafkaProducer::builder(&dead.servers).set("compression.type", "gzip");
+    let gzip = gzip.build().unwrap();
+    let document = vec![7; 1_500_000];
+    let inputs: [(&[u8], &[u8]); 4] =
+        [(b"a", &document), (b"b", &noise(1_500_000)), (b"b", b"behind"), (b"c", b"free")];
+    for (key, payload) in inputs {
+        gzip.send(Record::to(&stage.broker.topic).key(key).payload(payload)).unwrap();
     }
+    let sink = KafkaDeadLetters::new(dead.producer(), &dead.topic).close_timeout(ANSWER);
+    let source = stage.broker.source().set("session.timeout.ms", "45000");
+    let consumer = Consumer::builder(source.build().unwrap())
+        .dead_letters(sink)
+        .start(listen::each(|_, _| Ok(Outcome::DeadLetter("invalid".into()))))
+        .unwrap();
+    crate::observed::wait_for_problem(&consumer, &["raise the topic's max.message.bytes"]);
+    let mut reader = Member::new(dead.source());
+    reader.until("the dead letters are read", |m| m.count() >= 2);
+    consumer.stop(STOP).unwrap();
+    let letters = reader.messages[&dead.queue(0)].iter();
+    let mut letters: Vec<_> =
+        letters.map(|letter| (letter.key().unwrap(), letter.payload().unwrap())).collect();
+    letters.sort_unstable();
+    assert!(letters == [inputs[0], inputs[3]], "other letters were stored");
+    assert_eq!(stage.progress(1), [(Some(1), 4)]);
 }

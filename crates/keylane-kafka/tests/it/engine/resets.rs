@@ -8,9 +8,8 @@ use keylane_kafka::{KafkaProducer, KafkaSource, Record};
 use keylane_source::{ResetCause, SeekTo, Source};
 use parking_lot::Mutex;
 use rdkafka::admin::AdminOptions;
-use rdkafka::consumer::{CommitMode, Consumer as _};
 
-use super::{STOP, Stage, answered};
+use super::{STOP, Stage};
 use crate::member::{Member, position};
 use crate::observed::{events, wait_for};
 use crate::real_broker::{Broker, block_on};
@@ -38,39 +37,6 @@ fn a_recreated_topic_is_reset_before_any_of_its_messages_is_delivered() {
     member.until("the new topic is read", |m| m.count() >= 1_000);
     assert_eq!(member.offsets(queue), Vec::from_iter(0..1_000));
     assert_eq!(member.resets.len(), 1);
-}
-
-#[test]
-fn a_successor_ignores_a_commit_that_belongs_to_a_deleted_topic() {
-    for has_outputs in [false, true] {
-        let Some(stage) = Stage::new("stale-commit", 1, &[]) else { return };
-        let (broker, topic) = (&stage.broker, &stage.broker.topic);
-        let mut source = KafkaSource::builder(&broker.servers, topic).assign([(topic, 0)]);
-        if has_outputs {
-            source = source.outputs(KafkaProducer::builder(&broker.servers), topic);
-        }
-        let consume = || {
-            let source = source.clone().commit_topic_ids(true).build().unwrap();
-            let listener = listen::each(|_, _| Ok(Outcome::Done));
-            let consumer = Consumer::builder(source).shards(1).start(listener).unwrap();
-            stage.until_committed(1);
-            consumer.stop(STOP).unwrap();
-            consumer.metrics().succeeded
-        };
-        broker.fill(0, 0..500);
-        assert_eq!(consume(), 500);
-        let stale = stage.commit_of(0);
-        block_on(broker.admin.delete_topics(&[topic], &AdminOptions::new())).unwrap();
-        wait_for("the commit is deleted", || {
-            stage.commit_of(0).elements()[0].offset() == rdkafka::Offset::Invalid
-        });
-        broker.create(topic, 1, &[]);
-        broker.fill(0, 0..1_000);
-        answered(|| stage.outsider.commit(&stale, CommitMode::Sync));
-        assert_eq!(consume(), 1_000);
-        broker.fill(0, 0..7);
-        assert_eq!(consume(), 7, "a commit of the new topic is valid");
-    }
 }
 
 #[test]
