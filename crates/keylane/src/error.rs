@@ -7,8 +7,11 @@ use std::time::Duration;
 use keylane_source::SourceError;
 
 use crate::report::StopReport;
+use crate::text::without_keys;
 
 /// Why a consumer failed to start or to stop cleanly. Cheap to clone.
+///
+/// Its text omits keys, because it usually ends up in a log. The [report](Self::report) has them.
 #[derive(Clone)]
 pub struct Error(Arc<Kind>);
 
@@ -31,6 +34,10 @@ enum Kind {
         report: StopReport,
     },
     Incomplete {
+        reason: String,
+        report: StopReport,
+    },
+    Interrupted {
         reason: String,
         report: StopReport,
     },
@@ -77,6 +84,10 @@ impl Error {
 
     pub(crate) fn incomplete(reason: String, report: StopReport) -> Self {
         Self(Arc::new(Kind::Incomplete { reason, report }))
+    }
+
+    pub(crate) fn interrupted(reason: String, report: StopReport) -> Self {
+        Self(Arc::new(Kind::Interrupted { reason, report }))
     }
 
     pub(crate) fn deadline(deadline: Duration, report: StopReport) -> Self {
@@ -130,6 +141,12 @@ impl Error {
         matches!(*self.0, Kind::Stopped { .. })
     }
 
+    /// Returns whether a consumer with [`stop_at_end`](crate::ConsumerBuilder::stop_at_end) was
+    /// stopped before the end, and nothing else went wrong. Another run continues the backfill.
+    pub fn is_interrupted(&self) -> bool {
+        matches!(*self.0, Kind::Interrupted { .. })
+    }
+
     /// Returns whether listener calls or hooks were still running at the stop's deadline, or the
     /// source thread did not return in time.
     pub fn is_deadline(&self) -> bool {
@@ -155,6 +172,7 @@ impl Error {
             Kind::Source { report, .. }
             | Kind::Stopped { report, .. }
             | Kind::Incomplete { report, .. }
+            | Kind::Interrupted { report, .. }
             | Kind::Deadline { report, .. }
             | Kind::FinalCommit { report }
             | Kind::Internal { report, .. } => Some(report),
@@ -170,7 +188,13 @@ impl Error {
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &*self.0 {
+        without_keys(|| self.0.fmt(f))
+    }
+}
+
+impl fmt::Display for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
             Kind::Config { option, value, allowed } => {
                 write!(f, "option {option} is {value}; allowed: {allowed}")
             }
@@ -181,6 +205,9 @@ impl fmt::Display for Error {
             }
             Kind::Incomplete { reason, report } => {
                 write!(f, "stop_at_end cannot reach the end: {reason}; {report}")
+            }
+            Kind::Interrupted { reason, report } => {
+                write!(f, "the backfill is incomplete: stopped before the end ({reason}); {report}")
             }
             Kind::Deadline { deadline, report } => {
                 write!(f, "shutdown timed out after {deadline:?}; {report}")

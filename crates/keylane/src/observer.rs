@@ -25,7 +25,8 @@ impl<F: Fn(&Event) + Send + Sync> Observer for F {
     }
 }
 
-/// An event for the [`Observer`] and the log. `Display` is the log line.
+/// An event for the [`Observer`] and the log. `Display` is the log line, except that the log
+/// omits keys unless [`log_keys`](crate::ConsumerBuilder::log_keys) is set.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 #[expect(
@@ -137,7 +138,7 @@ pub enum Event {
     HookPanicked { what: &'static str, error: String },
     /// The consumer is stopping, for this reason.
     Stopping { reason: String },
-    /// The consumer has stopped.
+    /// The consumer has stopped. Like the log, `summary` omits keys by default.
     Stopped { summary: String },
     /// A cancelled call failed. No attempt is used up, and the message is redelivered.
     #[non_exhaustive]
@@ -311,7 +312,15 @@ pub enum HeldBy {
 /// How long the budget, the span or a barrier may stall a queue before that is logged as a warning.
 const NEWS: Duration = Duration::from_secs(30);
 
+/// The start of the reason for skipping a message that is out of attempts.
+pub(crate) const EXHAUSTED: &str = "attempts exhausted";
+
+/// The start of the reason for skipping a message whose dead letter cannot be stored.
+pub(crate) const REFUSED: &str = "the dead-letter sink refused it";
+
 impl Event {
+    /// Returns the event's log level. A loss is an error. A failure that a retry may cure is a
+    /// warning, and the source loop logs an error if it lasts.
     pub(crate) fn level(&self) -> log::Level {
         match self {
             Self::Ready
@@ -337,6 +346,13 @@ impl Event {
             }
             Self::HoldStarted { delay, .. } if *delay < LONG_HOLD => log::Level::Info,
             Self::Skipped { reason, .. } if reason.is_empty() => log::Level::Debug,
+            // Any other skip was requested by the listener or an operator.
+            Self::Skipped { reason, .. }
+                if reason.starts_with(EXHAUSTED) || reason.starts_with(REFUSED) =>
+            {
+                log::Level::Error
+            }
+            Self::Reset { cause: ResetCause::Moved { .. }, .. } => log::Level::Warn,
             // `WaitingForLocks` summarises these.
             Self::LockRefused { error: None, .. } => log::Level::Debug,
             // Brief backpressure from a slow listener is normal.
@@ -346,6 +362,9 @@ impl Event {
                 log::Level::Debug
             }
             Self::QueueFailed { .. }
+            | Self::Reset { .. }
+            | Self::DeadLettered { .. }
+            | Self::UnsuitableKeys { .. }
             | Self::RevokeTimedOut { .. }
             | Self::RevokeWaitEnded { .. }
             | Self::HookTimedOut { .. }

@@ -43,8 +43,8 @@ impl fmt::Display for ShownKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
             Shown::None => f.write_str("(no key)"),
-            Shown::Hidden => f.write_str("(hidden)"),
-            Shown::Key(key) => crate::text::write_key(f, key),
+            Shown::Key(key) if !crate::text::omits_keys() => crate::text::write_key(f, key),
+            Shown::Key(_) | Shown::Hidden => f.write_str("(hidden)"),
         }
     }
 }

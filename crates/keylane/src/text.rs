@@ -1,5 +1,6 @@
 //! Formats keys and errors for events and reports, with bounded length.
 
+use std::cell::Cell;
 use std::error::Error;
 use std::fmt::{self, Write};
 
@@ -9,6 +10,31 @@ const CAUSES_MAX: usize = 8;
 
 /// The maximum number of a key's bytes that are shown.
 pub(crate) const KEY_MAX: usize = 256;
+
+thread_local! {
+    static OMITS_KEYS: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs `format`, during which every [`ShownKey`](crate::ShownKey) prints as hidden. So each text
+/// is written once, and serves both the log and the reports. A text that was formatted earlier
+/// keeps its keys: store the `ShownKey`, and format on demand.
+pub(crate) fn without_keys<T>(format: impl FnOnce() -> T) -> T {
+    struct Restore(bool);
+
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            OMITS_KEYS.set(self.0);
+        }
+    }
+
+    let _restore = Restore(OMITS_KEYS.replace(true));
+    format()
+}
+
+/// Returns whether this thread is inside [`without_keys`].
+pub(crate) fn omits_keys() -> bool {
+    OMITS_KEYS.get()
+}
 
 pub(crate) fn capped(text: String) -> String {
     match text.len() {

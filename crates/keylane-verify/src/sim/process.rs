@@ -401,7 +401,11 @@ impl Process {
                 world.wrong(format!("{member:?} took {late:?} to stop within {deadline:?}"));
             }
         }
-        let Ok(report) = result else { return };
+        let report = match result {
+            Ok(report) => report,
+            Err(error) if error.is_interrupted() => error.report().expect("it has stopped"),
+            Err(_) => return,
+        };
         world.check_backfill(member, report);
         world.check_redelivered(member, report, self.source_loop.queues());
         if self.workers.iter().any(SimWorker::is_in_call) || self.runtime.open() > 0 {
@@ -447,9 +451,7 @@ fn observe(world: &mut World, member: MemberId, event: &Event) {
             let desk = world.desk(member);
             desk.service.at_end = desk.current.clone();
         }
-        Event::RoutingChanged { queue }
-            if !world.plan.service.changes_routing && !world.plan.tenancy.changes =>
-        {
+        Event::RoutingChanged { queue } if !world.plan.has_several_routings() => {
             world.wrong(format!("{queue}: the routing has not changed"))
         }
         Event::Unblocked { messages, .. } => world.desk(member).may_skip += messages,

@@ -80,6 +80,14 @@ impl Plan {
         self
     }
 
+    /// Returns whether two processes can give one message different keys or tenants.
+    pub(super) fn has_several_routings(&self) -> bool {
+        let service = self.service;
+        service.changes_routing
+            || self.tenancy.changes
+            || (service.routing_errors_pass && self.routes)
+    }
+
     fn gives_up(&self) -> bool {
         self.options.failure.exhausted != crate::Exhausted::Stop
     }

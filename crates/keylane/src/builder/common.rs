@@ -130,7 +130,8 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     /// without queues waits 30 s for an assignment, and longer while a killed member's session may
     /// still hold the queues.
     ///
-    /// The result is an error if a queue has failed, if no topic matches the subscription, or if
+    /// Any earlier stop, such as on a signal, is an [error](Error::is_interrupted). The result is
+    /// also an error if a queue has failed, if no topic matches the subscription, or if
     /// only failing messages have kept the circuit breaker open for `stall_after`. An orderly
     /// listener without auto-commit has to commit its last messages, or the consumer keeps waiting:
     /// [`Consumer::holding`] lists them.
@@ -321,7 +322,14 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
         self
     }
 
-    /// Leaves keys out of logs, events, reports and health. Default: `false`. Payloads never appear
+    /// Includes keys and the names of tenants in log lines. Default: `false`, because keys are
+    /// often personal data. [`hide_keys`](Self::hide_keys) takes precedence.
+    pub fn log_keys(mut self, enable: bool) -> Self {
+        self.config.log_keys = enable;
+        self
+    }
+
+    /// Also leaves keys out of events, reports and health. Default: `false`. Payloads never appear
     /// there.
     pub fn hide_keys(mut self, hide: bool) -> Self {
         self.config.hide_keys = hide;

@@ -134,6 +134,7 @@ overrides! {
         stop_timeout: Time,
         queue_locks: bool,
         hide_keys: bool,
+        log_keys: bool,
         thread_name: String => ConsumerBuilder::thread_name,
     }
 }

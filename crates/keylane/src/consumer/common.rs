@@ -177,6 +177,7 @@ impl Consumer {
     /// [`Error::is_deadline`] if calls or `on_stop` were still running at the deadline; the
     /// [report](Error::report) lists them, and their threads are abandoned. It also returns an
     /// error if the final commit failed, or if the consumer had already stopped with an error.
+    /// With `stop_at_end`, a stop before the end is [`Error::is_interrupted`].
     #[doc(alias("shutdown"))]
     pub fn stop(&self, deadline: Duration) -> Result<StopReport, Error> {
         self.threads.shared.request_stop_within("stop was called", deadline);

@@ -18,7 +18,7 @@ impl Drop for Consumer {
             return;
         }
         if shared.ending.requested().is_none() {
-            log::warn!(target: "keylane", "a running consumer was dropped and stops; keep its handle, and call wait or stop");
+            log::error!(target: "keylane", "a running consumer was dropped and stops; keep its handle, and call wait or stop");
         }
         shared.request_stop(REASON);
         if is_waited_for_by(shared.id) {
@@ -96,7 +96,7 @@ impl Drop for Wait {
     fn drop(&mut self) {
         match self.shared.ending.wait(Some(self.remaining()), self.shared.clock) {
             Some(Ok(_)) => {}
-            Some(Err(error)) => log::warn!(target: "keylane", "{REASON}: {error}"),
+            Some(Err(error)) => log::error!(target: "keylane", "{REASON}: {error}"),
             None => {
                 log::warn!(target: "keylane", "{REASON}, and continues to stop in the background")
             }

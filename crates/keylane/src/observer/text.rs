@@ -2,11 +2,11 @@
 
 use std::fmt::{self, Write};
 
-use keylane_source::Watermark;
+use keylane_source::{ResetCause, Watermark};
 
 use super::{Event, HeldBy, NEWS};
 use crate::pipeline::ONE_BY_ONE_MAX;
-use crate::text::OneLine;
+use crate::text::{OneLine, omits_keys};
 
 impl fmt::Display for Event {
     #[expect(clippy::too_many_lines, reason = "one line a variant")]
@@ -142,6 +142,12 @@ impl fmt::Display for Event {
                 option.map_or(Ok(()), |option| write!(f, "; set {option} to avoid that"))
             }
             Self::Lost { queue, unfinished } => write!(f, "{queue}: lost, {unfinished} unfinished"),
+            Self::Reset { queue, cause: cause @ ResetCause::OutOfRange { asked, begin, .. } }
+                if asked < begin =>
+            {
+                let offsets = counted(begin.get() - asked.get(), "unfinished offset");
+                write!(f, "{queue}: reset: {cause:?}; the broker has deleted {offsets}")
+            }
             Self::Reset { queue, cause } => write!(f, "{queue}: reset: {cause:?}"),
             Self::QueueFailed { queue, error } => write!(f, "{queue}: failed: {error}"),
             Self::QueueTrouble { queue, error } => write!(f, "{queue}: {error}"),
@@ -267,6 +273,9 @@ impl fmt::Display for Event {
             }
             Self::HoldReleased { tenant: None } => f.write_str("hold of all calls released"),
             Self::RulesChanged { rules: 0, .. } => f.write_str("no rules in force"),
+            Self::RulesChanged { rules, .. } if omits_keys() => {
+                write!(f, "rules in force: {rules}")
+            }
             Self::RulesChanged { summary, .. } => write!(f, "rules in force: {summary}"),
             Self::BreakerExpired { open_for } => {
                 write!(

@@ -283,7 +283,9 @@ impl Parts {
         // The channel needs no bound: there is at most one dead letter per message in flight.
         let (letters, pending_letters) = has_sink.then(unbounded).unzip();
         let observer = config.observer.clone();
-        let shared = Arc::new(Shared::new(Clock, waker, letters, observer, config.stop_timeout));
+        let mut shared = Shared::new(Clock, waker, letters, observer, config.stop_timeout);
+        shared.reports.set_log_keys(config.log_keys);
+        let shared = Arc::new(shared);
         if let Some(tenants) = &flow.tenants {
             tenants.connect(layout.cells.iter().cloned());
         }
@@ -404,13 +406,10 @@ pub(crate) fn send_letter(
     shared: &Arc<Shared>,
 ) {
     let PendingLetter { cell, id, letter } = pending;
-    let shared = Arc::clone(shared);
-    let ack = Ack::new(move |result| cell.settle_letter(&shared, id, result));
+    let acked = Arc::clone(shared);
+    let ack = Ack::new(move |result| cell.settle_letter(&acked, id, result));
     // A panic drops the `Ack`, and dropping an `Ack` reports a failure.
     if let Err(panic) = catch_unwind(AssertUnwindSafe(|| sink.send(letter, ack))) {
-        // Call `panic_text` outside the macro, which skips its arguments if logging is off.
-        // Dropping the payload can panic, and only `panic_text` guards against that.
-        let what = panic_text(panic);
-        log::error!(target: "keylane", "the dead-letter sink panicked: {what}");
+        shared.reports.log_panic("the dead-letter sink", panic);
     }
 }

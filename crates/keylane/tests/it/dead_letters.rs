@@ -138,8 +138,7 @@ fn a_letter_that_is_refused_for_good_may_stop_the_consumer() {
     let (rig, consumer) = refused(Refused::Stop);
     let error = consumer.wait().unwrap_err();
     assert!(error.is_stopped_by_listener(), "{error}");
-    let why =
-        "it/0 offset 0, key \"K\": the dead-letter sink refused it: larger than the topic allows";
+    let why = "it/0 offset 0: the dead-letter sink refused it: larger than the topic allows";
     assert!(error.to_string().contains(why), "{error}");
     assert_eq!((rig.script.committed(q(0)), rig.offsets(q(0))), (Some(0), vec![0]));
 }

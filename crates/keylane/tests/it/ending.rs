@@ -291,7 +291,7 @@ fn a_long_stop_says_what_it_waits_for_and_a_second_signal_ends_it() {
     consumer.stopper().stop_gracefully();
     consumer.stopper().interrupt();
     consumer.stopper().stop_gracefully();
-    let expected = "the stop waits for the call for it/0 offset 1, key \"K\"";
+    let expected = "the stop waits for the call for it/0 offset 1, key (hidden)";
     rig.events.wait_for("the warning", |it| it.to_string().starts_with(expected));
     assert_eq!(closed_at(&rig), None);
     consumer.stopper().interrupt();

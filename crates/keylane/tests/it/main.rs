@@ -37,6 +37,7 @@ mod leases;
 mod levelling;
 mod listeners;
 mod locks;
+mod logging;
 mod lost_tickets;
 mod modes;
 mod newest;

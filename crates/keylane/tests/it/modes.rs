@@ -129,7 +129,7 @@ in_both_modes! {
         let [abandoned] = &report.abandoned[..] else { panic!("{error}") };
         assert_eq!((abandoned.queue, abandoned.offset), (q(0), offset(0)));
         assert_eq!(report.unfinished, 1);
-        assert!(error.to_string().contains("the call for it/0 offset 0, key \"K\""), "{error}");
+        assert!(error.to_string().contains("the call for it/0 offset 0, key (hidden)"), "{error}");
         assert_eq!(rig.script.committed(q(0)), Some(0));
         assert!(rig.script.look(|state| state.is_closed()));
         if mode == Mode::Concurrent {
@@ -243,7 +243,7 @@ in_both_modes! {
         let consumer = rig.mode_builder().start(listener).unwrap();
         let error = consumer.wait().unwrap_err();
         assert!(error.is_stopped_by_listener(), "{error}");
-        assert!(error.to_string().contains("it/0 offset 0, key \"K\": enough"), "{error}");
+        assert!(error.to_string().contains("it/0 offset 0: enough"), "{error}");
         assert_eq!(error.report().unwrap().unfinished, 1);
         assert_eq!(rig.script.committed(q(0)), Some(0));
     }

@@ -112,7 +112,7 @@ fn exhausted_attempts_may_stop_the_consumer() {
     let consumer = rig.builder().failure(three(Exhausted::Stop)).start(listener).unwrap();
     let error = consumer.wait().unwrap_err();
     assert!(error.is_stopped_by_listener());
-    let expected = "stopped by the listener: it/0 offset 0, key \"K\": \
+    let expected = "stopped by the listener: it/0 offset 0: \
                     attempts exhausted, last error: never; ";
     assert!(error.to_string().starts_with(expected), "{error}");
     assert_eq!(rig.script.committed(q(0)), Some(0));

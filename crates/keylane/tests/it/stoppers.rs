@@ -137,8 +137,7 @@ fn the_outcome_stop_leaves_its_message_and_lets_no_call_begin() {
     let consumer = rig.builder().shards(1).start(listener).unwrap();
     let error = consumer.wait().unwrap_err();
     assert!(error.is_stopped_by_listener());
-    let expected =
-        "stopped by the listener: it/0 offset 1, key \"A\": the books do not balance; stopped in ";
+    let expected = "stopped by the listener: it/0 offset 1: the books do not balance; stopped in ";
     assert!(error.to_string().starts_with(expected), "{error}");
     assert_eq!(rig.offsets(q(0)), [0, 1]);
     assert_eq!(rig.script.committed(q(0)), Some(1));

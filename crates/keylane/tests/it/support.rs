@@ -11,6 +11,7 @@ mod kinds;
 mod latch;
 mod letters;
 mod log;
+mod logged;
 mod rig;
 mod warnings;
 
@@ -19,6 +20,7 @@ pub(crate) use kinds::{Delivery, Kind, Step, runtime};
 pub(crate) use latch::Latch;
 pub(crate) use letters::{Letters, Plan};
 pub(crate) use log::{Events, Log};
+pub(crate) use logged::{Lines, logged_by};
 pub(crate) use rig::Rig;
 pub(crate) use warnings::warnings_of;
 

@@ -387,13 +387,7 @@ impl Queue {
         let account = cx.backpressure.open();
         let mut reading = Reading::new(epoch, account, from, finished_before, cx.numbers.step);
         reading.barriers = Barriers::new(self.ended_at_barrier);
-        // A replay stores outputs twice. Without `route_by`, that is too high a price for a change
-        // of mode, under whose old rules the order was valid.
-        if cx.order.finishes_keys_in_order()
-            && (cx.config.route_by.is_some() || output_max.is_none())
-        {
-            reading.inherited.check_order();
-        }
+        reading.check_inherited_order(cx);
         self.state = State::Reading(reading);
         self.begin_evidence(from, cx);
         let position = match from {

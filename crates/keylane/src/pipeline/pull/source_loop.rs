@@ -38,6 +38,7 @@ use keylane_source::{FetchLimits, Source, SourceError, SourceEvent, SourceStatus
 use self::at_end::{AtEnd, END_CHECK};
 use self::flow_timer::FlowTimer;
 use self::holds::Holds;
+use self::lasting::LastingFailures;
 use self::lock_wait::LockWait;
 use self::newest::NewestSweep;
 use self::slow_calls::SlowCalls;
@@ -68,6 +69,7 @@ mod crashes;
 mod flow_timer;
 mod holds;
 mod inspect;
+mod lasting;
 mod linger;
 mod lock_wait;
 mod newest;
@@ -123,6 +125,7 @@ pub(crate) struct SourceLoop {
     pace: Option<RoutingPace>,
     lock_wait: LockWait,
     stalls: Stalls,
+    lasting: LastingFailures,
     utilization: Utilization,
     flow: FlowTimer,
     isolator: Option<Box<Isolator>>,
@@ -182,6 +185,7 @@ impl SourceLoop {
             pace: RoutingPace::new(&config),
             lock_wait: LockWait::default(),
             stalls: Stalls::new(now + TICK),
+            lasting: LastingFailures::new(config.stall_after, now),
             utilization: Utilization::default(),
             flow: FlowTimer::new(factory, flow),
             isolator,
@@ -521,6 +525,7 @@ impl SourceLoop {
         if let Some(idle) = self.health.check_idle(has_queues, now) {
             self.shared.reports.defer(idle);
         }
+        self.log_lasting_failures(now);
     }
 
     /// Returns the timeout for the next poll, and tells the shards after how many finished messages

@@ -234,8 +234,9 @@ impl Shard {
             }
             Disposition::Fail(error) => self.fail(held, Failure::of(error), now, out),
             Disposition::Stop(reason) => {
-                let (queue, offset, key) = self.name(&held);
-                out.stop = Some(format!("{queue} offset {offset}, key {key}: {reason}"));
+                let message = &held.message;
+                out.stop =
+                    Some(format!("{} offset {}: {reason}", message.queue(), message.offset()));
                 if phase.keeps_unfinished() {
                     self.lanes.requeue(held, Some(Wait::Stop));
                 }

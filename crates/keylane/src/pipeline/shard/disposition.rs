@@ -6,6 +6,7 @@ use keylane_source::DeadLetterReason;
 
 use super::lane::Wait;
 use crate::config::{Exhausted, Refused};
+use crate::observer::EXHAUSTED;
 use crate::pipeline::shared::epoch::Phase;
 
 /// The outcome of an unsuccessful message, before the policy and the epoch's phase are applied.
@@ -50,7 +51,7 @@ pub(super) struct Policy {
 
 pub(super) fn decide(fate: Fate, phase: Phase, is_draining: bool, policy: Policy) -> Disposition {
     let becomes = |fate| decide(fate, phase, is_draining, policy);
-    let exhausted = |error| format!("attempts exhausted, last error: {error}");
+    let exhausted = |error| format!("{EXHAUSTED}, last error: {error}");
     match fate {
         Fate::Stop(reason) => Disposition::Stop(reason),
         Fate::LetterRefused(reason) => match policy.refused {

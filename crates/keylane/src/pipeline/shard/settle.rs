@@ -15,7 +15,7 @@ use super::lane::{Letter, Reason};
 use super::split::{Batching, FailedBatch};
 use super::verdict::{Verdict, Verdicts};
 use super::{Shard, history};
-use crate::observer::Event;
+use crate::observer::{Event, REFUSED};
 use crate::outcome::TicketId;
 use crate::pipeline::flow::tenants::Ended;
 use crate::pipeline::shared::chunk::Tag;
@@ -384,7 +384,7 @@ impl Shard {
     ) {
         let (queue, offset, key) = self.name(&held);
         if error.is_fatal() {
-            let reason = format!("the dead-letter sink refused it: {error}");
+            let reason = format!("{REFUSED}: {error}");
             out.events.push(Event::DeadLetterFailed { queue, offset, key, error, again_in: None });
             held.tag.apply(Input::LetterRefused(reason.as_str().into()));
             return self.dispose(held, Fate::LetterRefused(reason), now, out);

@@ -20,7 +20,7 @@ const BROKER_LINES_MAX: u64 = 4;
 pub(super) struct LogLimit {
     kinds: BTreeMap<(&'static str, Level), Repeats>,
     since: Option<Instant>,
-    /// Summaries that have not been logged yet.
+    /// Summaries, and other lines without an event, that have not been logged yet.
     pub(super) summaries: Vec<(Level, String)>,
 }
 
@@ -91,6 +91,9 @@ fn kind(event: &Event) -> Option<&'static str> {
         Event::LockLost { .. } => "queues that are no longer held",
         Event::NotRead { .. } => "queues that are not consumed",
         Event::HoldStarted { .. } => "holds",
+        Event::Reset { .. } => "offset resets",
+        Event::NoListener { .. } => "failures of the listener's factory",
+        Event::HookPanicked { .. } => "panics outside the listener's calls",
         _ => return None,
     })
 }

@@ -1,17 +1,21 @@
 //! Reports events to the log and to the user's observer.
 
+use std::any::Any;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Instant;
 
 use keylane_source::QueueId;
+use log::Level;
 use parking_lot::Mutex as Plain;
 
 use super::log_limit::LogLimit;
 use crate::observer::{Event, Observer};
 use crate::pipeline::shared::user_code::panic_text;
+use crate::report::StopReport;
 use crate::sync::{AtomicBool, Mutex, Ordering};
+use crate::text::without_keys;
 
 /// The consumer's event reporter. It can defer events until no engine lock is held.
 pub(crate) struct Reports {
@@ -23,6 +27,7 @@ pub(crate) struct Reports {
     /// Whether the consumer has stopped. Events from shards are dropped from then on.
     has_ended: AtomicBool,
     log_limit: Plain<LogLimit>,
+    logs_keys: bool,
 }
 
 impl Reports {
@@ -34,7 +39,22 @@ impl Reports {
             stale,
             has_ended: AtomicBool::new(false),
             log_limit: Plain::default(),
+            logs_keys: false,
         }
+    }
+
+    pub(crate) fn set_log_keys(&mut self, enable: bool) {
+        self.logs_keys = enable;
+    }
+
+    /// Runs `format` for a text that will be logged, which omits keys unless `log_keys` is set.
+    pub(crate) fn for_log<T>(&self, format: impl FnOnce() -> T) -> T {
+        if self.logs_keys { format() } else { without_keys(format) }
+    }
+
+    /// Defers an error line that has no event until [`flush`](Self::flush).
+    pub(crate) fn defer_error(&self, line: String) {
+        self.log_limit.lock().summaries.push((Level::Error, line));
     }
 
     /// Defers an event until [`flush`](Self::flush), because the observer may need a lock that the
@@ -55,15 +75,21 @@ impl Reports {
 
     /// Logs an event, and passes it to the observer. Must not be called under an engine lock.
     pub(crate) fn now(&self, event: &Event) {
-        let level = self.log_limit.lock().level(event);
-        log::log!(target: "keylane", level, "{event}");
+        self.log(event);
         let Some(observer) = &self.observer else { return };
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| observer.event(event))) {
-            // Call `panic_text` outside the macro, which skips its arguments if logging is off.
-            // Dropping the payload can panic, and only `panic_text` guards against that.
-            let what = panic_text(panic);
-            log::error!(target: "keylane", "the observer panicked: {what}");
+            self.log_panic("the observer", panic);
         }
+    }
+
+    /// Logs a panic of user code that can panic for every message. The observer is not told.
+    pub(crate) fn log_panic(&self, what: &'static str, panic: Box<dyn Any + Send>) {
+        self.log(&Event::HookPanicked { what, error: panic_text(panic) });
+    }
+
+    fn log(&self, event: &Event) {
+        let level = self.log_limit.lock().level(event);
+        log::log!(target: "keylane", level, "{}", self.for_log(|| event.to_string()));
     }
 
     /// Reports a shard's event, unless the consumer has stopped. A ticket can be dropped, and cause
@@ -90,14 +116,14 @@ impl Reports {
 
     /// Prepares the summaries of suppressed log lines, if the current period has ended.
     pub(crate) fn summarise(&self, now: Instant) {
-        self.log_limit.lock().tick(now);
+        self.for_log(|| self.log_limit.lock().tick(now));
     }
 
     /// Defers the final `Stopped` event, after any pending late completions and log summaries.
-    pub(crate) fn end(&self, summary: String) {
+    pub(crate) fn end(&self, report: &StopReport) {
         self.stale();
-        self.log_limit.lock().end_period();
+        self.for_log(|| self.log_limit.lock().end_period());
         self.has_ended.store(true, Ordering::Relaxed);
-        self.defer(Event::Stopped { summary });
+        self.defer(Event::Stopped { summary: self.for_log(|| report.to_string()) });
     }
 }

@@ -45,8 +45,16 @@ struct Standstill {
     /// The first unfinished message; `None` if nothing is in flight.
     behind: Option<Offset>,
     condition: Condition,
-    /// The cause that was last reported, and its description.
-    reported: Option<(HeldBy, String)>,
+    reported: Option<Reported>,
+}
+
+/// The last report of a standstill.
+#[derive(Debug)]
+struct Reported {
+    by: HeldBy,
+    /// The limit that is reached.
+    full: HeldBy,
+    event: Event,
 }
 
 #[derive(Debug)]
@@ -54,10 +62,10 @@ struct Blocking {
     condition: Condition,
     seen_at: Instant,
     front: Front,
-    /// The text of the health problem. `None` unless one key has a large share of the messages and
+    /// The queue, key and backlog of the health problem. `None` unless one key has a large share of the messages and
     /// is stuck. Reaching the limits is not enough, because a healthy consumer also reaches them
     /// while it catches up on a few keys.
-    description: Option<String>,
+    stuck: Option<(QueueId, ShownKey, usize)>,
 }
 
 /// Tracks how fast the key with the most waiting messages advances to its next message.
@@ -131,9 +139,7 @@ impl Stall {
             _ => full,
         };
         let event = Event::Held { queue, by, offset, key, lag, lasting };
-        let what =
-            if by == HeldBy::Failure { format!("{event}; {full}") } else { event.to_string() };
-        standstill.reported = Some((by, what));
+        standstill.reported = Some(Reported { by, full, event: event.clone() });
         event
     }
 
@@ -157,11 +163,9 @@ impl Stall {
                 Some(before) => (before.condition, before.front.advanced_to(offset, now)),
                 None => (Condition::new(now, BLOCKING_REPORT_DELAY), Front::new(offset, now)),
             };
-        let description = (SIGNIFICANT * messages >= in_flight && front.is_stuck(now)).then(|| {
-            format!("{queue}: head-of-line blocking: {messages} messages wait behind key {key}")
-        });
-        let blocking =
-            self.blocking.insert(Blocking { condition, seen_at: now, front, description });
+        let is_stuck = SIGNIFICANT * messages >= in_flight && front.is_stuck(now);
+        let stuck = is_stuck.then(|| (queue, key.clone(), messages));
+        let blocking = self.blocking.insert(Blocking { condition, seen_at: now, front, stuck });
         if self.standstill.as_ref().is_some_and(|it| it.reported.is_some()) {
             return None;
         }
@@ -170,8 +174,13 @@ impl Stall {
     }
 
     /// Returns the current health problem, if any, and how long it has lasted.
-    pub(crate) fn problem(&self, now: Instant, stall_after: Duration) -> Option<(&str, Duration)> {
+    pub(crate) fn problem(
+        &self,
+        now: Instant,
+        stall_after: Duration,
+    ) -> Option<(String, Duration)> {
         let standstill = self.standstill.as_ref().and_then(|it| it.problem(now, stall_after));
+        let standstill = standstill.map(|(reported, lasting)| (reported.describe(), lasting));
         standstill.or_else(|| self.blocking.as_ref()?.problem(now))
     }
 
@@ -185,24 +194,36 @@ impl Standstill {
     /// Returns the standstill as a health problem once it has lasted long enough. A failing message
     /// is reported at once, a full span or a barrier after ten seconds, and a full budget after the
     /// `stall_after` duration.
-    fn problem(&self, now: Instant, stall_after: Duration) -> Option<(&str, Duration)> {
-        let (by, what) = self.reported.as_ref()?;
+    fn problem(&self, now: Instant, stall_after: Duration) -> Option<(&Reported, Duration)> {
+        let reported = self.reported.as_ref()?;
         let lasting = self.condition.lasting(now);
-        let after = match by {
+        let after = match reported.by {
             HeldBy::Budget => stall_after,
             HeldBy::Span | HeldBy::Barrier => stall_after.min(LONG_HOLD),
             _ => Duration::ZERO,
         };
-        (lasting >= after).then_some((what, lasting))
+        (lasting >= after).then_some((reported, lasting))
+    }
+}
+
+impl Reported {
+    fn describe(&self) -> String {
+        let Self { by, full, event } = self;
+        if *by == HeldBy::Failure { format!("{event}; {full}") } else { event.to_string() }
     }
 }
 
 impl Blocking {
-    fn problem(&self, now: Instant) -> Option<(&str, Duration)> {
+    fn problem(&self, now: Instant) -> Option<(String, Duration)> {
         let is_current = self.condition.lasting(self.seen_at) >= BLOCKING_REPORT_DELAY
             && now < self.seen_at + BLOCKING_REPORT_DELAY;
-        let description = self.description.as_deref().filter(|_| is_current)?;
-        Some((description, self.condition.lasting(now)))
+        if !is_current {
+            return None;
+        }
+        let (queue, key, messages) = self.stuck.as_ref()?;
+        let what =
+            format!("{queue}: head-of-line blocking: {messages} messages wait behind key {key}");
+        Some((what, self.condition.lasting(now)))
     }
 }
 

@@ -147,7 +147,7 @@ impl Queue {
         if let Some((what, lasting)) =
             self.reading().and_then(|it| it.account.stall.problem(now, after))
         {
-            problems.push(problem(ProblemKind::Standstill, what.to_owned()).lasting(lasting));
+            problems.push(problem(ProblemKind::Standstill, what).lasting(lasting));
         }
     }
 

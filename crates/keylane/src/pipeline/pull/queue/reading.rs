@@ -14,6 +14,7 @@ use super::retention::Oldest;
 use super::uncommitted::Uncommitted;
 use crate::pipeline::pull::backpressure::Account;
 use crate::pipeline::pull::commit::{Ahead, Inherited};
+use crate::pipeline::pull::context::StepContext;
 use crate::pipeline::pull::tracker::Tracker;
 use crate::pipeline::route::order::RoutedAhead;
 use crate::pipeline::shard::Census;
@@ -104,6 +105,16 @@ impl Reading {
             sought_from: None,
             oldest: Oldest::default(),
             newest: Newest::default(),
+        }
+    }
+
+    /// Checks the inherited list against the routing, unless the evidence would be unreliable.
+    pub(super) fn check_inherited_order(&mut self, cx: &StepContext<'_>) {
+        // A replay stores outputs twice. Without `route_by`, that is too high a price for a change
+        // of mode, under whose old rules the order was valid.
+        let may_replay = cx.config.route_by.is_some() || !self.epoch.outputs.is_supported();
+        if may_replay && cx.order.finishes_keys_in_order() {
+            self.inherited.check_order();
         }
     }
 

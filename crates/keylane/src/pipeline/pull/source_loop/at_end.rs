@@ -17,7 +17,7 @@ const END_SETTLES: Duration = Duration::from_millis(250);
 /// topic.
 const END_WITHOUT_QUEUES: Duration = Duration::from_secs(30);
 
-/// The maximum number of keys to name in the error for an incomplete backfill.
+/// The maximum number of blocked keys whose message is named in the error for an incomplete backfill.
 const KEYS_NAMED: usize = 5;
 
 /// The stop reason that is reported when `stop_at_end` completes.
@@ -31,6 +31,7 @@ pub(super) struct AtEnd {
     idle: Option<(Instant, bool)>,
     /// Since when the source has been unable to confirm the end.
     failing_since: Option<Instant>,
+    is_reached: bool,
 }
 
 /// The state of a member whose queues are all finished.
@@ -41,6 +42,11 @@ struct Finished {
 }
 
 impl AtEnd {
+    /// Returns whether the backfill is complete.
+    pub(super) fn is_reached(&self) -> bool {
+        self.is_reached
+    }
+
     /// Returns the result of the backfill, or `None` while it is undecided. `timeout` is how long
     /// an error must persist to become the result.
     fn decide(
@@ -82,6 +88,7 @@ impl SourceLoop {
             Some(Ok(())) => {
                 let failure = self.queues.iter_mut().find_map(|queue| queue.is_at_end().err());
                 self.fatal = self.fatal.take().or(failure);
+                self.at_end.is_reached = true;
                 self.shared.request_stop(AT_END);
             }
             Some(Err(error)) => self.stop_incomplete(error.to_string()),
@@ -110,8 +117,8 @@ impl SourceLoop {
             return None;
         }
         let keys = self.blocked_keys(None, KEYS_NAMED, now);
-        let keys = keys.iter().map(|it| format!("{} ({} offset {})", it.key, it.queue, it.offset));
+        let keys = keys.iter().map(|key| format!("{} offset {}", key.queue, key.offset));
         let keys = keys.collect::<Vec<_>>().join(", ");
-        Some(format!("only failing messages are left, with keys such as {keys}: {breaker}"))
+        Some(format!("only failing messages are left, such as {keys}: {breaker}"))
     }
 }

@@ -22,7 +22,7 @@ mod runnable;
 
 /// A group join, the handover of a revoked queue, or a retry that takes this long is a problem,
 /// unless `stall_after` is shorter.
-const OVERDUE: Duration = Duration::from_secs(10);
+pub(super) const OVERDUE: Duration = Duration::from_secs(10);
 /// A dead letter that is pending for this long is a problem. This is shorter than `OVERDUE`,
 /// because in a rebalance a pending dead letter delays the queue twice: once under the old owner,
 /// and again under the new owner.

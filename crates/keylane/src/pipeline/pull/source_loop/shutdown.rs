@@ -38,6 +38,7 @@ const REPORT_DELAYS: (Duration, Duration) = (Duration::from_secs(3), Duration::f
 /// The state of a shutdown in progress.
 #[derive(Debug)]
 pub(in crate::pipeline) struct Stopping {
+    reason: String,
     began_at: Instant,
     /// The total time allowed for the shutdown.
     allowed: Duration,
@@ -96,7 +97,7 @@ impl SourceLoop {
         let cutoffs = Cutoffs::new(&asked, stopping.commit_latency);
         let remaining = asked.deadline.saturating_duration_since(now);
         if stopping.notice.take_report(now, REPORT_DELAYS.1).is_some() && !remaining.is_zero() {
-            let waits_for = self.stop_waits_for(asked.kind, now);
+            let waits_for = self.shared.reports.for_log(|| self.stop_waits_for(asked.kind, now));
             self.shared.reports.defer(Event::StopWaiting { waits_for, remaining });
         }
         let is_late = now >= cutoffs.settle;
@@ -169,6 +170,7 @@ impl SourceLoop {
             self.shards.notify();
         }
         self.stopping = Some(Stopping {
+            reason: asked.reason.clone(),
             began_at: now,
             allowed: asked.allowed,
             commit_latency: Duration::ZERO,
@@ -284,7 +286,24 @@ impl SourceLoop {
                 option,
             });
         }
-        self.shared.reports.end(report.to_string());
+        self.shared.reports.end(&report);
+        let result = self.judge(report, stopping.reason, stopping.allowed);
+        // Nobody has requested such a stop, so the application may not be waiting for its result.
+        if let Err(error) = &result
+            && (error.is_source() || error.is_stopped_by_listener())
+        {
+            self.shared.reports.defer_error(error.to_string());
+        }
+        result
+    }
+
+    /// Turns the report of a stop into its most serious error, if it has one.
+    fn judge(
+        &mut self,
+        report: StopReport,
+        reason: String,
+        allowed: Duration,
+    ) -> Result<StopReport, Error> {
         if let Some(what) = self.shared.ending.internal() {
             return Err(Error::internal(what, report));
         }
@@ -298,10 +317,13 @@ impl SourceLoop {
             return Err(Error::incomplete(reason, report));
         }
         if !report.abandoned.is_empty() || report.abandoned_hooks > 0 {
-            return Err(Error::deadline(stopping.allowed, report));
+            return Err(Error::deadline(allowed, report));
         }
         if !report.all_committed() {
             return Err(Error::final_commit(report));
+        }
+        if self.config.stop_at_end && !self.at_end.is_reached() {
+            return Err(Error::interrupted(reason, report));
         }
         Ok(report)
     }

@@ -4,11 +4,14 @@
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
+use keylane_source::{Offset, QueueId};
+
 use crate::observer::Event;
 use crate::pipeline::execute::cell::Hook;
 use crate::pipeline::execute::shards::Shards;
 use crate::pipeline::pull::condition::Condition;
 use crate::pipeline::shard::CallSnapshot;
+use crate::report::ShownKey;
 
 /// The running calls, tickets and hooks of each shard, as of the last check.
 #[derive(Debug)]
@@ -20,8 +23,8 @@ pub(crate) struct Stalls {
 #[derive(Debug, Default)]
 struct Seen {
     calls: Vec<SeenCall>,
-    /// A description of the oldest overdue ticket, if there is one.
-    ticket: Option<String>,
+    /// The message of the oldest overdue ticket, if there is one.
+    ticket: Option<(QueueId, Offset, ShownKey)>,
     old_tickets: Option<Condition>,
     /// The stalled hook that was last reported, if it is still running.
     hook: Option<Hook>,
@@ -65,9 +68,7 @@ impl Stalls {
             drop(shard);
             seen.update_calls(watched.into_iter(), now);
             let shard = cell.index;
-            seen.ticket = ticket.as_ref().map(|(queue, offset, key, _)| {
-                format!("the ticket for {queue} offset {offset}, key {key}, is not settled")
-            });
+            seen.ticket = ticket.clone().map(|(queue, offset, key, _)| (queue, offset, key));
             for call in seen.calls.iter_mut().filter(|call| !call.reported) {
                 let running_for = now.saturating_duration_since(call.since);
                 call.reported = running_for >= after;
@@ -102,7 +103,10 @@ impl Stalls {
 
     /// Describes each stalled call, ticket and hook, for the health report.
     pub(crate) fn descriptions(&self) -> impl Iterator<Item = String> {
-        let tickets = self.shards.iter().filter_map(|seen| seen.ticket.clone());
+        let tickets = self.shards.iter().filter_map(|seen| {
+            let (queue, offset, key) = seen.ticket.as_ref()?;
+            Some(format!("the ticket for {queue} offset {offset}, key {key}, is not settled"))
+        });
         let calls = self.shards.iter().enumerate().flat_map(|(shard, seen)| {
             let calls = seen.calls.iter().filter(|call| call.reported && call.watched.has_started);
             calls.map(move |call| {
