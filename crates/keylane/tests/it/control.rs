@@ -58,8 +58,14 @@ fn blocked_keys_are_paged_with_routing_key_and_causes() {
 fn long_keys_and_errors_are_capped() {
     let rig = Rig::with_queues(1);
     rig.produce(q(0), "é".repeat(100_000));
-    let listener = listen::each(|_, _| Ok(Outcome::Stop("€".repeat(100_000))));
-    let text = rig.builder().start(listener).unwrap().wait().unwrap_err().to_string();
+    let listener = listen::each(|_, context| match context.attempt() {
+        1 => Err("€".repeat(100_000).into()),
+        _ => Ok(Outcome::Stop("€".repeat(100_000))),
+    });
+    let error = rig.builder().start(listener).unwrap().wait().unwrap_err().to_string();
+    assert!(error.len() < 4_000, "{}", error.len());
+    let failed = rig.events.wait_for("the failure", |event| matches!(event, Event::Failed { .. }));
+    let text = failed.to_string();
     assert!(text.len() < 4_000 && text.contains("é\"… (200000 bytes)"), "{}", text.len());
 }
 
