@@ -31,6 +31,9 @@ const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 /// A dead letter that exceeds the topic's `max.message.bytes` is compressed. If it still does not
 /// fit, it is rejected permanently, and the engine's option `refused_letters` applies.
 ///
+/// A compacted topic would keep only the last dead letter of each key, so sends fail and are retried
+/// until its `cleanup.policy` is `delete`. This check needs the permission `DescribeConfigs`.
+///
 /// A dead letter that was read from this very topic is rejected permanently, because it would loop. That
 /// happens if a subscription pattern matches the topic.
 #[doc(alias("dlq"))]
@@ -39,6 +42,8 @@ pub struct KafkaDeadLetters {
     topic: String,
     close_timeout: Duration,
     is_retry_topic: bool,
+    /// Whether the topic is compacted, or `None` before the first dead letter.
+    is_compacted: Option<bool>,
     /// Sends the dead letters that are too large for `producer`. It is created when first needed.
     compressing: Option<KafkaProducer>,
     /// Whether each dead letter is sent in its own batch. Set once the topic has rejected a batch
@@ -56,6 +61,7 @@ impl KafkaDeadLetters {
             topic: topic.into(),
             close_timeout,
             is_retry_topic: false,
+            is_compacted: None,
             compressing: None,
             one_by_one,
         }
@@ -89,6 +95,17 @@ impl KafkaDeadLetters {
         let given_up = str::from_utf8(header).ok().and_then(|ms| ms.parse().ok());
         let age = given_up.map(|ms| unix_time().saturating_sub(Duration::from_millis(ms)));
         !(self.is_retry_topic && age.is_some_and(|age| age >= RETRY_DELAY_MIN))
+    }
+
+    /// Looks up the cleanup policy for the first dead letter, and for each one while the topic is
+    /// compacted. A failed first lookup counts as `false`: writing does not need its permission.
+    fn is_compacted(&mut self) -> bool {
+        if self.is_compacted == Some(false) {
+            return false;
+        }
+        let policy = self.producer.topic_setting(&self.topic, "cleanup.policy", self.close_timeout);
+        let found = policy.ok().map(|policy| policy.contains("compact"));
+        *self.is_compacted.insert(found.or(self.is_compacted).unwrap_or(false))
     }
 
     /// Enqueues the dead letter. The callback gets the delivery result.
@@ -167,6 +184,13 @@ impl DeadLetterSink for KafkaDeadLetters {
             return ack.failed(SourceError::fatal(format!(
                 "dead-letter loop: this consumer reads its own dead-letter topic {:?}; exclude that \
                  topic from its subscription",
+                self.topic
+            )));
+        }
+        if self.is_compacted() {
+            return ack.failed(SourceError::retryable(format!(
+                "the dead-letter topic {} is compacted, so it would keep only the last letter of each \
+                 key; set its cleanup.policy to delete",
                 self.topic
             )));
         }

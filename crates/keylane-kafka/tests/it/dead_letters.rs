@@ -153,6 +153,20 @@ fn what_javas_producer_sends_is_no_dead_letter_too_large() {
 }
 
 #[test]
+fn a_compacted_topic_gets_no_letters() {
+    let compacted = [("cleanup.policy", "compact,delete")];
+    let Some(broker) = Broker::with_topic("compacted", 1, &compacted) else { return };
+    let sink = KafkaDeadLetters::new(broker.producer(), &broker.topic);
+    let mut sink = sink.close_timeout(Duration::from_secs(60));
+    for _ in 0..2 {
+        let answer = Arc::new(Answer::default());
+        sink.send(with_payload(vec![7]), answer.ack());
+        let error = answer.wait().unwrap_err();
+        assert!(error.contains("set its cleanup.policy to delete"), "{error}");
+    }
+}
+
+#[test]
 fn a_letter_that_is_too_large_for_the_topic_is_compressed_or_refused() {
     let small = [("max.message.bytes", "20000")];
     let Some(broker) = Broker::with_topic("letters", 1, &small) else { return };

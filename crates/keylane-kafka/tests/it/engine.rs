@@ -154,12 +154,14 @@ fn start(source: KafkaSourceBuilder, recorder: &Recorder, work: Duration) -> Con
     builder.commit_interval(Duration::from_millis(200)).start(listener).unwrap()
 }
 
+type PendingSend = Pin<Box<dyn Future<Output = Result<(), SourceError>> + Send>>;
+
 /// Writes keyed messages, partitioned by key, and reports them to the recorder. The topic has no
 /// other producer, so offsets are known in advance.
 struct Filler {
     producer: KafkaProducer,
     /// The sends whose results have not been checked, oldest first.
-    sends: VecDeque<Pin<Box<dyn Future<Output = Result<(), SourceError>> + Send>>>,
+    sends: VecDeque<PendingSend>,
     topic: String,
     recorder: Recorder,
     ends: Vec<u64>,

@@ -79,7 +79,7 @@ pub(crate) fn source(topic: Option<&str>, messages: u64) -> Box<dyn Source> {
 
 #[cfg(feature = "kafka")]
 pub(crate) mod kafka {
-    use std::time::{Duration, SystemTime};
+    use std::time::SystemTime;
 
     use keylane::kafka::{KafkaProducer, KafkaSource, Record};
     use keylane::source::Source;
