@@ -50,6 +50,12 @@ impl Error {
         matches!(self.0, Kind::Settings(_))
     }
 
+    /// Returns whether a service with `stop_at_end` was stopped before the end, and nothing else
+    /// went wrong.
+    pub fn is_interrupted(&self) -> bool {
+        matches!(&self.0, Kind::Engine(error) if error.is_interrupted())
+    }
+
     /// Returns what was finished and committed, if the consumer had started.
     pub fn report(&self) -> Option<&StopReport> {
         match &self.0 {
