@@ -107,7 +107,8 @@ impl SchemaRegistry {
     /// Returns the payload as JSON for any language, or `None` if it names no schema.
     ///
     /// Avro's unions are unwrapped, and its decimals, dates and bytes are strings, as are integers
-    /// that JavaScript would round. Protobuf follows its canonical JSON mapping.
+    /// that JavaScript would round. In a union of several records, the member `@type` has the
+    /// record's full name. Protobuf follows its canonical JSON mapping.
     ///
     /// # Errors
     ///

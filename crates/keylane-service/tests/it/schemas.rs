@@ -5,6 +5,7 @@ mod evolution;
 mod forms;
 mod limits;
 mod registry;
+mod values;
 
 use std::time::Instant;
 

@@ -1,6 +1,7 @@
 //! Reads Avro's binary encoding with the writer's schema.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use super::Declared;
 use super::calendar::{self, DateTime, Fraction, TimeOfDay};
@@ -13,6 +14,9 @@ mod compile;
 /// Above this, a JavaScript number cannot hold every integer.
 const SAFE_INTEGER_MAX: u64 = (1 << 53) - 1;
 
+/// The member that names a record's type in a union of several records. No field can have this name.
+const TYPE_MEMBER: &str = "@type";
+
 /// An index into [`Schema::types`].
 type TypeId = usize;
 
@@ -20,7 +24,7 @@ type TypeId = usize;
 pub(crate) struct Schema {
     types: Vec<Type>,
     root: TypeId,
-    full_names: HashMap<TypeId, String>,
+    full_names: HashMap<TypeId, Arc<str>>,
     declared: Vec<Declared>,
 }
 
@@ -39,8 +43,15 @@ enum Type {
     Enum(Vec<String>),
     Array(TypeId),
     Map(TypeId),
-    Union(Vec<TypeId>),
+    Union(Vec<Branch>),
     Record(Vec<Field>),
+}
+
+#[derive(Debug)]
+struct Branch {
+    type_id: TypeId,
+    /// The full name of a record that its value alone would not distinguish from another branch.
+    name: Option<Arc<str>>,
 }
 
 /// The logical type of an integer. The time variants hold their ticks per second.
@@ -77,10 +88,10 @@ impl Schema {
     /// union, and the data selects the branch.
     pub(super) fn type_name(&self, data: &[u8]) -> Option<&str> {
         let type_id = match &self.types[self.root] {
-            Type::Union(branches) => self.reader(data, Style::Serde).choose(branches).ok()?,
-            _ => &self.root,
+            Type::Union(branches) => self.reader(data, Style::Serde).choose(branches).ok()?.type_id,
+            _ => self.root,
         };
-        self.full_names.get(type_id).map(String::as_str)
+        self.full_names.get(&type_id).map(Arc::as_ref)
     }
 
     pub(super) fn declared(&self) -> &[Declared] {
@@ -111,13 +122,22 @@ impl Schema {
             return Ok(Located::Within(self.to_json(data, Style::Serde)?.into(), path));
         }
         let mut reader = self.reader(data, Style::Serde);
+        // The value may become a key or an id, which must not change when a union gains a record.
+        reader.names_branches = path.last().is_some_and(|segment| segment == TYPE_MEMBER);
         let mut type_id = self.root;
         // The loop terminates because a union consumes input, and a record consumes a path segment.
         loop {
             match (&self.types[type_id], path) {
                 (Type::Null, _) => return Ok(Located::Absent),
                 (Type::String, []) => return reader.bytes().map(Located::Text),
-                (Type::Union(branches), _) => type_id = *reader.choose(branches)?,
+                (Type::Union(branches), _) => match (reader.choose(branches)?, path) {
+                    (Branch { name: Some(name), .. }, [segment]) if segment == TYPE_MEMBER => {
+                        let mut out = Output::for_field(data);
+                        out.value(&**name);
+                        return Ok(Located::Within(out.finish().into(), &[]));
+                    }
+                    (branch, _) => type_id = branch.type_id,
+                },
                 (Type::Record(fields), [segment, rest @ ..]) => {
                     let named = fields.iter().position(|it| it.name == *segment);
                     let renamed = || fields.iter().position(|it| it.aliases.contains(segment));
@@ -139,7 +159,8 @@ impl Schema {
 
     fn reader<'a>(&self, data: &'a [u8], style: Style) -> Reader<'_, 'a> {
         let skips_left = output::size_max(data) / 2;
-        Reader { types: &self.types, input: Input::new(data), style, skips_left }
+        let names_branches = style != Style::Key;
+        Reader { types: &self.types, input: Input::new(data), style, names_branches, skips_left }
     }
 }
 
@@ -147,6 +168,7 @@ struct Reader<'s, 'a> {
     types: &'s [Type],
     input: Input<'a>,
     style: Style,
+    names_branches: bool,
     /// The number of values that may still be skipped. Values such as `null` take no bytes, so the
     /// input's length alone does not bound the work.
     skips_left: usize,
@@ -201,8 +223,8 @@ impl<'a> Reader<'_, 'a> {
             Type::Array(item) => self.items(|it| it.skip(*item, deeper(depth)?)),
             Type::Map(value) => self.items(|it| it.bytes().and(it.skip(*value, deeper(depth)?))),
             Type::Union(branches) => {
-                let branch = *self.choose(branches)?;
-                self.skip(branch, depth)
+                let branch = self.choose(branches)?;
+                self.skip(branch.type_id, depth)
             }
             Type::Record(fields) => {
                 let depth = deeper(depth)?;
@@ -245,20 +267,39 @@ impl<'a> Reader<'_, 'a> {
             }
             // A branch is never a union, so this recursion needs no limit of its own.
             Type::Union(branches) => {
-                let branch = *self.choose(branches)?;
-                self.write(branch, depth, out)?;
-            }
-            Type::Record(fields) => {
-                let depth = deeper(depth)?;
-                out.byte(b'{');
-                for field in fields {
-                    out.item();
-                    out.raw(&field.label);
-                    self.write(field.type_id, depth, out)?;
+                let Branch { type_id, name } = self.choose(branches)?;
+                match &self.types[*type_id] {
+                    Type::Record(fields) if self.names_branches => {
+                        self.write_record(name.as_deref(), fields, depth, out)?;
+                    }
+                    _ => self.write(*type_id, depth, out)?,
                 }
-                out.byte(b'}');
             }
+            Type::Record(fields) => self.write_record(None, fields, depth, out)?,
         }
+        Ok(())
+    }
+
+    fn write_record(
+        &mut self,
+        name: Option<&str>,
+        fields: &[Field],
+        depth: usize,
+        out: &mut Output,
+    ) -> Result<(), Fault> {
+        let depth = deeper(depth)?;
+        out.byte(b'{');
+        if let Some(name) = name {
+            out.value(TYPE_MEMBER);
+            out.byte(b':');
+            out.value(name);
+        }
+        for field in fields {
+            out.item();
+            out.raw(&field.label);
+            self.write(field.type_id, depth, out)?;
+        }
+        out.byte(b'}');
         Ok(())
     }
 }

@@ -3,11 +3,12 @@
 //! The registry has validated the schema, so this checks only what reading depends on.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use serde_json::{Map, Value};
 
 use super::super::{Declared, decimal, output};
-use super::{Content, Field, Meaning, Schema, Type, TypeId};
+use super::{Branch, Content, Field, Meaning, Schema, Type, TypeId};
 
 type Object = Map<String, Value>;
 
@@ -21,6 +22,7 @@ impl Schema {
             root = compiler.any(&json, "")?;
             declared = Declared::list(&json);
         }
+        compiler.name_branches();
         let Compiler { types, full_names, .. } = compiler;
         Ok(Self { types, root, full_names, declared })
     }
@@ -31,13 +33,30 @@ struct Compiler {
     types: Vec<Type>,
     /// The named types, by full name.
     named: HashMap<String, TypeId>,
-    full_names: HashMap<TypeId, String>,
+    full_names: HashMap<TypeId, Arc<str>>,
 }
 
 impl Compiler {
     fn add(&mut self, new: Type) -> TypeId {
         self.types.push(new);
         self.types.len() - 1
+    }
+
+    /// Names the records in each union that has several. This comes last, because a union can refer
+    /// to the record that contains it, which is only a placeholder until its end.
+    fn name_branches(&mut self) {
+        let is_record: Vec<_> =
+            self.types.iter().map(|kind| matches!(kind, Type::Record(_))).collect();
+        for kind in &mut self.types {
+            let Type::Union(branches) = kind else { continue };
+            let records: Vec<_> =
+                branches.iter_mut().filter(|branch| is_record[branch.type_id]).collect();
+            if records.len() > 1 {
+                for branch in records {
+                    branch.name = self.full_names.get(&branch.type_id).cloned();
+                }
+            }
+        }
     }
 
     fn any(&mut self, json: &Value, namespace: &str) -> Result<TypeId, String> {
@@ -49,7 +68,8 @@ impl Compiler {
                 if branches.iter().any(|branch| matches!(self.types[*branch], Type::Union(_))) {
                     return Err("a union contains a union".to_owned());
                 }
-                Ok(self.add(Type::Union(branches)))
+                let unnamed = |type_id| Branch { type_id, name: None };
+                Ok(self.add(Type::Union(branches.into_iter().map(unnamed).collect())))
             }
             Value::Object(object) => match member(object, "type")? {
                 Value::String(name) => self.by_name(name, object, namespace),
@@ -88,7 +108,7 @@ impl Compiler {
         // Register a placeholder first, because a record's fields may refer to the record itself.
         let type_id = self.add(Type::Null);
         self.named.insert(name.clone(), type_id);
-        self.full_names.insert(type_id, name.clone());
+        self.full_names.insert(type_id, name.as_str().into());
         self.types[type_id] = match kind {
             "enum" => {
                 let symbols = list(object, "symbols")?.iter();
