@@ -189,7 +189,11 @@ function ruleEffect({ action, rate, concurrency, weight, until }) {
   const name = words(action).replace(" ", "-");
   const limits = [rate && `${rate.per_second}/s`, concurrency && `${concurrency} calls`, weight && `weight ${weight}`];
   if (limits.some(Boolean)) return `${name} to ${limits.filter(Boolean).join(", ")}`;
-  if (until?.offsets) return `${name} below the given offsets of ${Object.keys(until.offsets).filter((it) => !it.startsWith("(")).length} partitions`;
+  if (until?.offsets) {
+    const { [AS_OF]: last, ...ends } = until.offsets;
+    const before = last == null ? "" : ` before ${utc(last + 1)}`;
+    return `${name} messages${before} below the given offsets of ${Object.keys(ends).length} partitions`;
+  }
   return until ? `${name} messages before ${utc(until.timestamp_ms)}` : name;
 }
 
@@ -447,14 +451,26 @@ function ruleScope() {
   return `This changes ${reach}. The command “keylane rules” changes the whole group.`;
 }
 
+/** The entry among a rule's offsets that holds the latest timestamp that the rule covers. */
+const AS_OF = "(as_of_ms)/0";
+
+/** Returns a rule's bound. "Now" includes the end offsets, because later messages may have older timestamps. */
+async function ruleEnd(seconds) {
+  // Use the member's clock, which is likely closer to the producers' clocks than the browser's.
+  const { time_ms, partitions } = await request("status");
+  if (seconds > 0) return { timestamp_ms: time_ms + 1 + seconds * 1000 };
+  const known = [...(isGroup() ? status.partitions : []), ...partitions].filter(({ end }) => end != null);
+  if (known.length === 0) throw new Error("No partition's end is known yet.");
+  return { offsets: { ...Object.fromEntries(known.map(({ queue, end }) => [queue, end])), [AS_OF]: time_ms } };
+}
+
 function ruleChoices(target) {
   const choice = (action, label, verb, consequence, more) => ({
     label, verb, consequence, scope: ruleScope(), asksNote: true, ...more,
     async run() {
       const rule = { ...(target ?? { [$("#target-kind").value]: $("#target-name").value }), action };
       if (this.asksRate) rule.rate = { per_second: $("#rate").valueAsNumber };
-      // Use the member's clock, which is likely closer to the producers' clocks than the browser's.
-      if (this.asksUntil) rule.until = { timestamp_ms: (await request("status")).time_ms + 1 + $("#until").value * 1000 };
+      if (this.asksUntil) rule.until = await ruleEnd(Number($("#until").value));
       const { matches, warnings } = await request("rules/check", rule);
       const { durable, why } = await request("rules/add", { ...rule, ...note() });
       const added = durable ? `Rule added to the ${isGroup() ? "state topic" : "rules file"}.` : `Rule added until this member restarts: ${why}.`;

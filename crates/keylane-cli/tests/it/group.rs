@@ -6,6 +6,7 @@ pub(crate) mod member;
 mod spellings;
 #[cfg(all(unix, feature = "kafka", feature = "rocketmq"))]
 mod state;
+mod until;
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
@@ -146,6 +147,10 @@ fn changes_reach_the_members_that_respond_and_name_the_others() {
     assert!(errors.contains(&format!("no status from {stranger}: unexpected")), "{errors}");
     assert_fields(&rules()[0], json!({"id": "slow", "members": [a.address], "durable": true}));
     shell.fails(&format!("rules add skip --key k --until end {partial}"), 1, "nothing was changed");
+    // Unlike `end`, a time does not need every member.
+    let [done, _] =
+        shell.run(&format!("rules add skip --key k --until now --dry-run {partial}"), 1);
+    assert!(done.contains("would skip key k before"), "{done}");
     until("the ends are listed", || {
         let add = format!("rules add skip --key k --until end --dry-run {group}");
         let notes = String::from_utf8(shell.command(&add).output().unwrap().stderr).unwrap();
@@ -261,9 +266,14 @@ fn rules_limits_and_seeks_say_what_they_do() {
 
     let seek = format!("seek --partition a/0 --to 2100-01-01 {group}");
     let effect = "from 0 to 2 (skips 2 offsets, with up to 2 unfinished messages";
-    assert!(shell.run(&format!("{seek} --dry-run"), 0)[0].contains(effect));
+    shell.fails(&seek, 1, "add --skip");
     shell.fails(&format!("{seek} --no-skip"), 1, "this seek goes forward");
-    assert!(shell.run(&seek, 0)[0].contains(effect));
+    assert!(shell.run(&format!("{seek} --skip --dry-run"), 0)[0].contains(effect));
+    assert!(shell.run(&format!("{seek} --skip"), 0)[0].contains(effect));
+    let back = format!("seek --partition a/0 --to 2001-01-01 {group}");
+    until("the seek back", || {
+        shell.command(&back).output().unwrap().status.success().then_some(())
+    });
 }
 
 #[test]

@@ -27,7 +27,7 @@ fn prepare(node: &Node, seek: &Seek) -> Result<(SeekTo, Option<Plan>), Refusal> 
         SeekTarget::TimestampMs(timestamp) => SeekTo::TimestampMs(timestamp),
     };
     let plan = Plan::new(node, &seek.queue, requested)?;
-    if seek.no_skip {
+    if seek.to.forbids_skipping(seek.no_skip) {
         plan.as_ref().ok_or(ControlError::NotAssigned)?.require_no_skip()?;
     }
     Ok((requested, plan))
@@ -48,7 +48,9 @@ pub(super) fn run(node: &Node, seek: &Seek) -> Result<(Done, String), Refusal> {
     // Seek to exactly the offset that was validated. The exception is `latest` without `no_skip`,
     // which seeks to the current end, even if the partition has grown meanwhile.
     let to = match plan.to {
-        Ok(position) if seek.no_skip || requested != SeekTo::Latest => SeekTo::Position(position),
+        Ok(position) if seek.no_skip == Some(true) || requested != SeekTo::Latest => {
+            SeekTo::Position(position)
+        }
         _ => requested,
     };
     node.consumer.seek(plan.queue.queue, to)?;
@@ -109,7 +111,7 @@ impl Plan {
         let (code, why) = match (&self.to, self.skipped()) {
             (_, Some(0)) => return Ok(()),
             (Ok(_), _) => ("would_skip", "this seek goes forward"),
-            (Err(_), _) => ("unknown_target", "this seek might go forward; name an offset instead"),
+            (Err(_), _) => ("unknown_target", "this seek might go forward"),
         };
         Err(Refusal::new(409, code, format!("{why}: {self}")))
     }

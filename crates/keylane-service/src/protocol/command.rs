@@ -70,10 +70,10 @@ pub struct Seek {
     pub to: SeekTarget,
     #[serde(default)]
     pub dry_run: bool,
-    /// Rejects a seek that would move forward. Older members reject this field, so it is sent only
-    /// if it is set.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub no_skip: bool,
+    /// Whether to reject a seek that would move forward. The default
+    /// [depends on the target](SeekTarget::forbids_skipping).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub no_skip: Option<bool>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
@@ -83,6 +83,14 @@ pub enum SeekTarget {
     Latest,
     Offset(u64),
     TimestampMs(i64),
+}
+
+impl SeekTarget {
+    /// Returns whether a move forward is rejected, given the operator's choice. A time is usually
+    /// meant to replay, but lies ahead of a key that has been stuck for longer.
+    pub fn forbids_skipping(self, no_skip: Option<bool>) -> bool {
+        no_skip.unwrap_or(matches!(self, Self::TimestampMs(_)))
+    }
 }
 
 #[derive(Deserialize)]

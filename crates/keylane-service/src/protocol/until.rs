@@ -50,7 +50,8 @@ impl Until {
         offsets.into_iter().flat_map(BTreeMap::keys).filter(|name| *name != AS_OF)
     }
 
-    pub(crate) fn as_of_ms(&self) -> Option<i64> {
+    /// The latest timestamp that a bound with offsets covers.
+    pub fn as_of_ms(&self) -> Option<i64> {
         let End::Offsets(offsets) = &self.0 else { return None };
         i64::try_from(*offsets.get(AS_OF)?).ok()
     }

@@ -1,4 +1,4 @@
-//! A seek by time reports its target offset, and `no_skip` prevents it from skipping messages.
+//! A seek by time reports its target offset, and skips messages only if it is asked to.
 
 use keylane::log::{Log, Record};
 use keylane_service::Outcome;
@@ -8,7 +8,7 @@ use serde_json::json;
 use crate::fixture::{Member, RUNTIME, Topic, fill_log, logged, on_log};
 
 #[test]
-fn a_time_ahead_of_a_stuck_key_shows_what_it_skips_and_no_skip_refuses_it() {
+fn a_time_ahead_of_a_stuck_key_is_refused_unless_no_skip_is_off() {
     logged();
     let folder = tempfile::tempdir().unwrap();
     // A message's timestamp is ten times its offset. Those at 10 to 59 are stuck.
@@ -32,20 +32,22 @@ fn a_time_ahead_of_a_stuck_key_shows_what_it_skips_and_no_skip_refuses_it() {
         no_skip.into_iter().for_each(|no_skip| body["no_skip"] = no_skip.into());
         member.post("/seek", body)
     };
-    let plan = seek(795, true, None).json();
+    let plan = seek(795, true, Some(false)).json();
     let plan = ["from", "to", "skipped", "skipped_unfinished"].map(|name| plan[name].clone());
     assert_eq!(json!(plan), json!([10, 80, 70, 50]));
-    assert_eq!(seek(5_000, true, None).json()["to"], 100);
-    assert_eq!(
-        [true, false].map(|dry| seek(795, dry, Some(true)).summary()),
-        ["409 would_skip"; 2]
-    );
+    assert_eq!(seek(5_000, true, Some(false)).json()["to"], 100);
+    for no_skip in [None, Some(true)] {
+        assert_eq!(
+            [true, false].map(|dry| seek(795, dry, no_skip).summary()),
+            ["409 would_skip"; 2]
+        );
+    }
     assert_eq!(member.get("/status")["partitions"][0]["watermark"], 10);
 
-    assert_eq!(seek(50, false, Some(true)).headers["keylane-offset"], "5");
+    assert_eq!(seek(50, false, None).headers["keylane-offset"], "5");
     until("the replay", || member.metrics().succeeded == 95);
     until("the watermark", || member.get("/status")["partitions"][0]["watermark"] == 10);
-    assert_eq!(seek(795, false, None).headers["keylane-skipped"], "70");
+    assert_eq!(seek(795, false, Some(false)).headers["keylane-skipped"], "70");
     assert!(
         logged()
             .contains("moving hooks/0 from 10 to 80 skips 70 offsets, with up to 50 unfinished")
@@ -64,16 +66,16 @@ fn a_time_is_found_although_older_messages_follow_it() {
     let slow = [("failure.backoff.first", "30m"), ("failure.backoff.max", "30m")];
     let member = Member::start(on_log(folder.path(), &slow).run((), async |_, _| Outcome::Retry));
     until("its position", || member.get("/status")["partitions"][0]["watermark"] == 0);
-    let body = json!({ "queue": "hooks/0", "to": { "timestamp_ms": 1_500 }, "dry_run": true });
+    let body = json!({ "queue": "hooks/0", "to": { "timestamp_ms": 1_500 }, "dry_run": true, "no_skip": false });
     assert_eq!(member.post("/seek", body).json()["to"], 7);
 }
 
 #[test]
-fn no_skip_refuses_a_time_that_cannot_be_looked_up() {
+fn a_time_that_cannot_be_looked_up_is_refused() {
     let topic = Topic::new();
     topic.send("a", "");
     let member = Member::start(topic.service(&[]).run((), async |_, _| Outcome::Done));
-    let seek = json!({ "queue": "hooks/0", "to": { "timestamp_ms": 1 }, "no_skip": true });
+    let seek = json!({ "queue": "hooks/0", "to": { "timestamp_ms": 1 } });
     until("the refusal", || member.post("/seek", seek.clone()).summary() == "409 unknown_target");
     member.stop();
 }

@@ -91,7 +91,7 @@ fn a_settings_file_or_variables_are_enough_for_every_command() {
     run("resume --partition a/0");
     until("the key is blocked", || run("blocked").pop().filter(|it| it["state"] == "backing_off"));
     for command in [
-        "seek --partition a/0 --to now",
+        "seek --partition a/0 --to now --skip",
         "rules add dead_letter --key k --until 2h",
         "rules add skip --key k --until +1d",
         "limit rate_limit 5/s --timeout 1d",

@@ -11,6 +11,7 @@ use serde_json::json;
 
 use super::broker::{Broker, BrokerFlags, unknown_group};
 use super::cell::{optional, text};
+use super::seek::SkipFlags;
 use crate::output::note;
 use crate::table::{print_json, print_table};
 
@@ -30,9 +31,8 @@ pub(crate) struct Flags {
     /// earliest, latest, an offset, a time such as 2026-03-01T14:30Z, or an age such as 2h
     #[arg(long, value_name = "POSITION", value_parser = super::seek::position)]
     to: SeekTarget,
-    /// Refuses to move forward, which drops unfinished messages. A time can lie ahead of a stuck key
-    #[arg(long)]
-    no_skip: bool,
+    #[command(flatten)]
+    skipping: SkipFlags,
     /// Shows the offsets, and changes nothing
     #[arg(long)]
     dry_run: bool,
@@ -60,10 +60,11 @@ pub(super) fn run(flags: &Flags, json: bool) -> Result {
     }
     let mut client = broker.connection.open()?;
     let moves = plan(flags, &broker, &mut *client)?;
-    if let Some(it) = moves.iter().find(|it| flags.no_skip && it.to.get() > it.from) {
-        let (queue, from, to) = (it.queue, it.from, it.to);
-        let text = format!("{queue} would move forward from {from} to {to}; nothing was changed");
-        return Err(Failure::Check(text));
+    if let Some(Move { queue, from, to, .. }) = forbidden(&moves, flags, broker.may_be_new) {
+        return Err(Failure::Check(format!(
+            "{queue} would move forward from {from} to {to}; nothing was changed{}",
+            flags.skipping.advice()
+        )));
     }
     if !flags.dry_run {
         commit(&moves, &broker, &mut *client)?;
@@ -86,6 +87,15 @@ pub(super) fn run(flags: &Flags, json: bool) -> Result {
     print_table(header, &[], rows.map(cells))?;
     note(if flags.dry_run { "dry run: nothing was changed" } else { "the offsets are committed" });
     Ok(())
+}
+
+/// Returns a move that would skip messages without the operator's consent.
+fn forbidden<'a>(moves: &'a [Move], flags: &Flags, may_be_new: bool) -> Option<&'a Move> {
+    // For a group that has never run, a time only chooses where it starts.
+    let is_start = may_be_new && moves.iter().all(|planned| planned.committed.is_none());
+    let no_skip = flags.skipping.no_skip().or(is_start.then_some(false));
+    let forward = moves.iter().find(|planned| planned.to.get() > planned.from)?;
+    flags.to.forbids_skipping(no_skip).then_some(forward)
 }
 
 fn plan(flags: &Flags, broker: &Broker, client: &mut dyn TopicClient) -> Result<Vec<Move>> {

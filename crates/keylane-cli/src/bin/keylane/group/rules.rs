@@ -4,9 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
-use jiff::Timestamp;
 use keylane_cli::{Failure, Result};
-use keylane_service::operator::{self, Note, RateSpec, Reply, Rule, RuleStatus, split_queue};
+use keylane_service::operator::{self, Note, RateSpec, Reply, Rule, RuleStatus};
 use serde::Serialize;
 use serde_json::json;
 
@@ -17,7 +16,9 @@ use super::name::{self, KeyFlags, TenantFlags};
 use super::shared::NoteFlags;
 use crate::output::note;
 use crate::table::{print_json, print_table};
-use crate::value;
+use until::Until;
+
+mod until;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -50,9 +51,9 @@ pub(crate) struct AddFlags {
     /// For limit: messages per second on each member
     #[arg(long, value_parser = super::limit::rate, required_if_eq("action", "limit"))]
     rate: Option<RateSpec>,
-    /// For skip and dead-letter: covers messages with a timestamp before `now`, +10m, 2h (ago) or
-    /// 2026-03-01T14:30Z, or those below each partition's current `end`
-    #[arg(long, value_parser = until, required_if_eq_any([("action", "skip"), ("action", "dead-letter")]))]
+    /// For skip and dead-letter: covers the existing messages with a timestamp before `now`, 2h (ago)
+    /// or 2026-03-01T14:30Z, or all up to each partition's `end`; +10m also covers new messages
+    #[arg(long, value_parser = until::parse, required_if_eq_any([("action", "skip"), ("action", "dead-letter")]))]
     until: Option<Until>,
     /// The rule's name [default: derived from the action and the key or tenant]
     #[arg(long)]
@@ -82,26 +83,6 @@ enum Action {
     /// Sends them to the dead-letter topic, in order
     #[value(alias = "dead_letter")]
     DeadLetter,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Until {
-    TimeMs(i64),
-    End,
-}
-
-/// Parses `--until`. A future time needs a leading `+`, because `10m` means ten minutes ago, as it
-/// does in the other options.
-fn until(text: &str) -> std::result::Result<Until, &'static str> {
-    let later = |duration| Timestamp::now().checked_add(value::handler_time(duration).ok()?).ok();
-    let time_ms = match text {
-        "end" | "latest" => return Ok(Until::End),
-        _ if text.starts_with('+') => later(text).map(|time| time.as_millisecond()),
-        _ => value::time_ms(text).ok(),
-    };
-    time_ms
-        .map(Until::TimeMs)
-        .ok_or("expected now, end, +10m, +1d, an age (2h) or a time (2026-03-01T14:30Z)")
 }
 
 pub(super) fn run(command: &Command, json: bool) -> Result {
@@ -199,15 +180,7 @@ fn add_from(flags: &AddFlags, json: bool) -> Result {
         return Err(Failure::Usage(text.to_owned()));
     }
     let group = flags.change.connect()?;
-    let until = match flags.until {
-        None => None,
-        Some(Until::TimeMs(time_ms)) => Some(operator::Until::time(time_ms)),
-        Some(Until::End) => {
-            let (ends, as_of_ms) = (ends(&group)?, latest_time(&group));
-            note(&format!("it covers no message with a timestamp after {}", time(as_of_ms)));
-            Some(operator::Until::ends(ends, as_of_ms))
-        }
-    };
+    let until = flags.until.map(|until| until.resolve(&group)).transpose()?;
     let rule = Rule {
         id: flags.id.clone().unwrap_or_default(),
         topic: flags.topic.clone(),
@@ -216,16 +189,6 @@ fn add_from(flags: &AddFlags, json: bool) -> Result {
         ..name::rule(&flags.key, &flags.tenant, action)
     };
     add(&group, (rule, flags.note.read(&group)?), &flags.change, json)
-}
-
-/// Returns an upper bound on the timestamps of existing messages: the latest of the local clock,
-/// the members' clocks, and the newest timestamps that they have seen.
-fn latest_time(group: &Group) -> i64 {
-    let of_members = group
-        .members
-        .iter()
-        .map(|it| it.status.time_ms.max(it.status.newest_timestamp_ms.unwrap_or(0)));
-    of_members.fold(Timestamp::now().as_millisecond(), i64::max)
 }
 
 pub(super) fn add(
@@ -282,61 +245,6 @@ fn preview(group: &Group, rule: &Rule, is_dry_run: bool) -> Result<Vec<Option<op
     Ok(all)
 }
 
-/// Returns the end offset of every partition. Fails if one is unknown, because the rule would
-/// silently omit that partition.
-fn ends(group: &Group) -> Result<BTreeMap<String, u64>> {
-    let advice = "nothing was changed; try again, or use --until now";
-    group.require_all(advice)?;
-    let unknown = |what| Failure::Check(format!("the end of {what} is not known; {advice}"));
-    if let Some(member) = group.members.iter().find(|it| !it.status.health.ready) {
-        return Err(unknown(format!("the partitions of {}", member.address)));
-    }
-    let mut known: BTreeMap<_, _> =
-        group.partitions().into_iter().map(|(_, it)| (it.queue.clone(), it.end)).collect();
-    // With a state topic, also look up the end offsets at the broker. The rule then applies to
-    // future owners of a partition too, and a member's reported end offset may be stale.
-    for partition in
-        group.shared.iter().flat_map(|_| group.look_up([]).into_iter().chain(group.unowned()))
-    {
-        let end = known.entry(partition.queue).or_default();
-        *end = partition.end.max(*end);
-    }
-    let owned: BTreeSet<_> = known.keys().filter_map(|queue| split_queue(queue)).collect();
-    if let Some(what) = uncovered(&owned) {
-        let advice = "nothing was changed; name every member, or use --until now";
-        return Err(Failure::Check(format!("none of these members owns {what}; {advice}")));
-    }
-    let ends =
-        known.iter().map(|(it, end)| Ok((it.clone(), end.ok_or_else(|| unknown(text(it)))?)));
-    let ends = ends.collect::<Result<BTreeMap<_, _>>>()?;
-    let list: Vec<_> =
-        ends.iter().map(|(queue, end)| format!("{} below {end}", text(queue))).collect();
-    note(&format!("the rule covers only {}", list.join(", ")));
-    if group.shared.is_some() {
-        return Ok(ends);
-    }
-    let next = owned.iter().map(|(topic, it)| (*topic, it + 1)).filter(|it| !owned.contains(it));
-    let next: Vec<_> = next.map(|(topic, it)| format!("{}/{it}", text(topic))).collect();
-    note(&format!(
-        "any other partition, such as {}, is not covered; if one exists, repeat this with every \
-         member's address, or use --until now",
-        next.join(" or ")
-    ));
-    Ok(ends)
-}
-
-/// Describes a partition that is evidently missing from `owned`, such as a gap in the indexes.
-/// Members do not report a topic's partition count, so missing partitions at the end cannot be
-/// detected.
-fn uncovered(owned: &BTreeSet<(&str, u32)>) -> Option<String> {
-    if owned.is_empty() {
-        return Some("a partition".to_owned());
-    }
-    let mut previous = owned.iter().filter_map(|(topic, it)| Some((*topic, it.checked_sub(1)?)));
-    let (topic, index) = previous.find(|it| !owned.contains(it))?;
-    Some(format!("partition {}/{index}", text(topic)))
-}
-
 pub(super) fn remove(group: &Group, id: &str, flags: &ChangeFlags, json: bool) -> Result {
     let found: Vec<_> = merged(group).into_iter().filter(|rule| rule.status.id == id).collect();
     if flags.dry_run && found.is_empty() {
@@ -372,35 +280,15 @@ fn describe(rule: &Rule) -> String {
     words.extend(rule.rate.map(|rate| format!("to {} msg/s", rate.per_second)));
     words.extend(rule.concurrency.map(|calls| format!("with concurrency {calls}")));
     words.extend(rule.weight.map(|weight| format!("with weight {weight}")));
-    words.extend(rule.until.as_ref().map(|until| match until.timestamp_ms() {
-        Some(time_ms) => format!("before {}", time(time_ms)),
-        None => format!("below the given offsets of {} partitions", until.partitions().count()),
-    }));
-    words.join(" ")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn ends_need_a_partition_and_no_gap() {
-        assert_eq!(uncovered(&[].into()).unwrap(), "a partition");
-        assert_eq!(uncovered(&[("a", 0), ("a", 2)].into()).unwrap(), "partition a/1");
-        assert_eq!(uncovered(&[("a", 0), ("b", 1)].into()).unwrap(), "partition b/0");
-        assert_eq!(uncovered(&[("a", 0), ("a", 1), ("b", 0)].into()), None);
-    }
-
-    #[test]
-    fn the_end_of_a_rule_is_unambiguous() {
-        assert_eq!(until("1970-01-02"), Ok(Until::TimeMs(86_400_000)));
-        let Ok(Until::TimeMs(later)) = until("+1d") else { panic!("not a time") };
-        assert_eq!((later - Timestamp::now().as_millisecond() + 1_800_000) / 3_600_000, 24);
-        assert!(
-            matches!(until("2h"), Ok(Until::TimeMs(it)) if it < Timestamp::now().as_millisecond())
-        );
-        for ambiguous in ["150000", "+", "2026-03-01T14:30", ""] {
-            assert!(until(ambiguous).is_err(), "{ambiguous}");
+    if let Some(until) = &rule.until {
+        let before = until.timestamp_ms().or(until.as_of_ms().map(|last| last.saturating_add(1)));
+        words.extend(before.map(|time_ms| format!("before {}", time(time_ms))));
+        if until.timestamp_ms().is_none() {
+            words.push(format!(
+                "below the given offsets of {} partitions",
+                until.partitions().count()
+            ));
         }
     }
+    words.join(" ")
 }

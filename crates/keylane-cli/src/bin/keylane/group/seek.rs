@@ -19,11 +19,37 @@ pub(crate) struct Flags {
     /// earliest, latest, an offset, a time such as 2026-03-01T14:30Z, or an age such as 2h
     #[arg(long, value_name = "POSITION", value_parser = position)]
     to: SeekTarget,
-    /// Refuses to move forward, which drops unfinished messages. A time can lie ahead of a stuck key
-    #[arg(long)]
-    no_skip: bool,
+    #[command(flatten)]
+    skipping: SkipFlags,
     #[command(flatten)]
     change: ChangeFlags,
+}
+
+/// Whether a partition may move forward, which drops its unfinished messages.
+#[derive(Debug, Args)]
+pub(super) struct SkipFlags {
+    /// Lets a time or an age move forward, which drops unfinished messages
+    #[arg(long, conflicts_with = "no_skip")]
+    skip: bool,
+    /// Refuses to move forward, also to an offset
+    #[arg(long)]
+    no_skip: bool,
+}
+
+impl SkipFlags {
+    /// Returns whether moving forward is forbidden, or `None` if neither option is given.
+    pub(super) fn no_skip(&self) -> Option<bool> {
+        (self.skip || self.no_skip).then_some(self.no_skip)
+    }
+
+    /// Returns the end of the error for a move that would skip messages.
+    pub(super) fn advice(&self) -> &'static str {
+        if self.no_skip {
+            ""
+        } else {
+            "; name an earlier position, or add --skip to drop those messages"
+        }
+    }
 }
 
 pub(super) fn position(text: &str) -> std::result::Result<SeekTarget, &'static str> {
@@ -40,13 +66,18 @@ pub(super) fn run(flags: &Flags, json: bool) -> Result {
     let group = flags.change.connect()?;
     let (member, partition) = group.owner(&flags.partition)?;
     let (queue, address) = (&partition.queue, &member.address);
-    let seek = |to, dry_run| {
-        Command::Seek(Seek { queue: queue.clone(), to, dry_run, no_skip: flags.no_skip })
-    };
+    // Always state the default for a time: members of 0.1 do not have it, and the time is replaced
+    // by its offset below.
+    let no_skip = flags.skipping.no_skip().or(flags.to.forbids_skipping(None).then_some(true));
+    let seek = |to, dry_run| Command::Seek(Seek { queue: queue.clone(), to, dry_run, no_skip });
     let plan = match group.client.send(address, &seek(flags.to, true)) {
         Ok(Reply::Plan(plan)) => plan,
         Ok(_) => unreachable!("the reply to a dry run is a plan"),
-        Err(refusal) => return Err(Failure::Check(format!("{address}: seek {queue}: {refusal}"))),
+        Err(refusal) => {
+            let may_skip = refusal.is("would_skip") || refusal.is("unknown_target");
+            let advice = if may_skip { flags.skipping.advice() } else { "" };
+            return Err(Failure::Check(format!("{address}: seek {queue}: {refusal}{advice}")));
+        }
     };
     let what = describe(&plan, flags.to);
     if !flags.change.dry_run {
