@@ -21,6 +21,7 @@ mod reader;
 pub mod rehearsal;
 mod report;
 mod sample;
+mod sampler;
 pub(crate) mod start;
 mod states;
 mod threads;

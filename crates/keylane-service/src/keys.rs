@@ -189,6 +189,12 @@ impl Keys {
         matches!(self.routing.key, None | Some(Field::Key))
     }
 
+    /// Returns whether each message should have `key_field` or `key_header`, so that one without it
+    /// is a barrier.
+    pub(crate) fn requires_key(&self) -> bool {
+        !self.allows_keyless && !self.is_own_key()
+    }
+
     /// Returns whether the message is a tombstone that must be ordered with the messages of the
     /// entity that `key_field` identifies.
     pub(crate) fn orders_tombstone(&self, message: &Message) -> bool {

@@ -22,6 +22,7 @@ use crate::field::Routing;
 use crate::keys::Barrier;
 use crate::reply::Replies;
 use crate::schema::Schemas;
+use crate::service::hooks::{Amend, Skips};
 use crate::source::{Observed, Sink};
 use crate::state::gate::Gate;
 use crate::{Error, Settings};
@@ -49,6 +50,8 @@ pub(crate) struct Parts {
     pub(crate) engine: Option<Customize>,
     pub(crate) barrier: Option<Barrier>,
     pub(crate) is_state: Option<IsState>,
+    pub(crate) skips: Option<Skips>,
+    pub(crate) amend: Option<Amend>,
     pub(crate) schemas: Schemas,
     pub(crate) clients: Option<crate::state::Clients>,
     pub(crate) reports: Reports,

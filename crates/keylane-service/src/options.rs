@@ -91,7 +91,8 @@ impl EngineOptions {
         builder = builder.former_order_by(former.fingerprint(), move |message, key| {
             Some(former.identity(message, key).into_owned())
         });
-        if watch.keys().barrier.is_some() || self.routing.places_tombstones() {
+        let keys = watch.keys();
+        if keys.barrier.is_some() || keys.requires_key() || self.routing.places_tombstones() {
             let watch = Arc::clone(watch);
             builder = builder.barrier(move |message| watch.is_barrier(message));
         }

@@ -17,6 +17,8 @@ use crate::launch::{Builder, Concurrency, Launch, Parts};
 use crate::source::Sink;
 use crate::{BatchCall, Call, Error, Reply, Settings};
 
+pub(crate) mod hooks;
+
 /// Builds a consumer whose handler takes values of type `T`, with its probes and admin API.
 ///
 /// Without [`json`](Self::json) or [`decode`](Self::decode), the handler gets the payload's bytes.
@@ -120,9 +122,9 @@ impl<T: 'static> Service<T> {
     /// `"/after/id, /before/id"`. A plus sign between spaces makes a composite key, whose parts are
     /// joined with a colon: `"/shop + /order"`.
     ///
-    /// A message without the field has no key. All such messages are handled one at a time, and
-    /// health reports them unless `no_key` is set. The payload is read only up to the field, so put
-    /// it first. Order holds within a partition.
+    /// A message without the field could belong to any key, so it is a [barrier](Self::barrier) and
+    /// health reports it, unless the setting `no_key` is set. The payload is read only up to the
+    /// field, so put it first. Order holds within a partition.
     pub fn key_field(self, pointer: &str) -> Self {
         self.set_default("key_field", pointer)
     }
@@ -197,35 +199,6 @@ impl<T: 'static> Service<T> {
     ) -> Self {
         self.parts.clients =
             Some(Arc::new(move || Ok(Box::new(connect()?) as Box<dyn TopicClient>)));
-        self
-    }
-
-    /// Sets the counter of filtered messages, which the status reports separately from other
-    /// skipped messages. Only for the `keylane` command.
-    #[doc(hidden)]
-    pub fn count_filtered(mut self, count: Arc<std::sync::atomic::AtomicU64>) -> Self {
-        self.parts.reports.filtered = count;
-        self
-    }
-
-    /// Reports each returned text as a problem of the kind `selector`. For the `keylane` command.
-    #[doc(hidden)]
-    pub fn watch_selectors(
-        mut self,
-        problems: impl Fn() -> Vec<String> + Send + Sync + 'static,
-    ) -> Self {
-        self.parts.reports.selectors = Some(Box::new(problems));
-        self
-    }
-
-    /// Reports each returned text as a notice of the kind `unused_filter`. For the `keylane`
-    /// command.
-    #[doc(hidden)]
-    pub fn watch_unused_filters(
-        mut self,
-        notices: impl Fn() -> Vec<String> + Send + Sync + 'static,
-    ) -> Self {
-        self.parts.reports.unused_filters = Some(Box::new(notices));
         self
     }
 

@@ -9,6 +9,7 @@ mod check;
 mod connections;
 mod dashboard;
 mod endpoint;
+mod filters;
 mod health;
 mod hot_keys;
 mod incidents;
@@ -20,6 +21,7 @@ mod proxies;
 mod receivers;
 mod requests;
 mod responses;
+mod results;
 mod routes;
 #[cfg(all(feature = "kafka", feature = "rocketmq"))]
 mod schema_crash;

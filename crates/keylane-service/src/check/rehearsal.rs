@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 pub use super::report::Finding;
+pub use super::sampler::Sampler;
 pub use super::threads::await_clients;
 pub use crate::keys::replay_advice;
 use crate::{Call, Check, Launch};

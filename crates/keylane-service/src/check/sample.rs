@@ -245,8 +245,8 @@ impl<'a> Tally<'a> {
             self.topic,
             &format!("have the {}{}", keys.key_name(), self.absences.key.hint()),
         );
-        // With a key field or header, even one message without it is a fault: such a message, a
-        // delete for example, can overtake the other messages of its entity.
+        // With a key field or header, even one message without it is a fault: it is a barrier, so one
+        // stuck key can stop its whole partition.
         let is_fault = keys.routing.key.is_some() || self.keyless.is_most();
         let finding = match self.keyless.count {
             0 => Finding::passed("key", what),

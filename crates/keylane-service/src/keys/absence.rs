@@ -1,4 +1,4 @@
-//! Detects a configured header or field that no message has, and suggests similar names that exist.
+//! Detects a configured header or field that messages lack, and suggests similar names that exist.
 
 use std::collections::BTreeSet;
 
@@ -9,6 +9,8 @@ use crate::field::{Field, Routing, pointer};
 
 /// The number of messages from which suggested names are collected.
 const EXAMINED_MAX: usize = 20;
+/// A field that most messages used to have counts as absent once this many in a row lack it.
+const RUN_MIN: usize = 100;
 const NAMES_MAX: usize = 500;
 const NAME_BYTES_MAX: usize = 200;
 const PAYLOAD_BYTES_MAX: usize = 256 << 10;
@@ -16,7 +18,10 @@ const PAYLOAD_BYTES_MAX: usize = 256 << 10;
 /// Tracks whether one configured header or field occurs in one topic.
 #[derive(Default)]
 pub(crate) struct Absence {
-    is_found: bool,
+    found: usize,
+    /// The number of messages without the field before the latest one that had it.
+    lacking_before: usize,
+    /// The number of messages without the field since then.
     lacking: usize,
     /// Whether some message has a name that differs from the configured name only in case, in
     /// separators, or by being nested in an envelope.
@@ -27,13 +32,15 @@ pub(crate) struct Absence {
 
 impl Absence {
     pub(crate) fn add(&mut self, field: Option<&Field>, routing: &Routing, message: &Message) {
-        let Some(field) = field.filter(|_| !self.is_found && message.payload().is_some()) else {
-            return;
-        };
+        let (Some(field), Some(_)) = (field, message.payload()) else { return };
         let Ok(found) = routing.find(field, message) else { return };
-        self.is_found = found.is_some();
+        if found.is_some() {
+            self.found += 1;
+            self.lacking_before += std::mem::take(&mut self.lacking);
+            return self.nearest.clear();
+        }
         self.lacking += 1;
-        if self.is_found || self.lacking > EXAMINED_MAX {
+        if self.messages().is_none() || (self.lacking > EXAMINED_MAX && self.lacking != RUN_MIN) {
             return;
         }
         let (wanted, mut names) = match field {
@@ -60,19 +67,21 @@ impl Absence {
         self.nearest.truncate(3);
     }
 
-    /// Returns the number of examined messages, if none of them had the field.
+    /// Returns the number of the latest messages that lack the field, if no message has had it, or
+    /// if it was usual and has disappeared.
     pub(crate) fn messages(&self) -> Option<usize> {
-        Some(self.lacking).filter(|count| !self.is_found && *count > 0)
+        let has_disappeared = self.found > self.lacking_before && self.lacking >= RUN_MIN;
+        (self.lacking > 0 && (self.found == 0 || has_disappeared)).then_some(self.lacking)
     }
 
     pub(crate) fn is_misspelled(&self) -> bool {
-        !self.is_found && self.has_variant
+        self.found == 0 && self.has_variant
     }
 
     /// Returns a hint such as ` (nearest: /payload/op)`, or an empty string.
     pub(crate) fn hint(&self) -> String {
         let names: Vec<_> = self.nearest.iter().map(|it| it.1.escape_debug().to_string()).collect();
-        match self.is_found || names.is_empty() {
+        match names.is_empty() {
             true => String::new(),
             false => format!(" (nearest: {})", names.join(", ")),
         }

@@ -19,6 +19,7 @@ use super::{Absences, Doubts, FIX_FOR_ORIGIN, Keys, replay_advice};
 use crate::admin::Problem;
 use crate::check::Verify;
 use crate::field::{Found, key_of};
+use crate::service::hooks::Skips;
 
 /// The maximum number of messages examined per topic and second.
 const EXAMINED_MAX: usize = 1_000;
@@ -31,6 +32,7 @@ const MISSING_LASTS: Duration = Duration::from_secs(15 * 60);
 pub(crate) struct KeyWatch {
     keys: Keys,
     decoder: OnceLock<Verify>,
+    skips: Option<Skips>,
     missing: AtomicU64,
     /// The routing time, queue and offset of the latest message without the key field.
     last_missing: Mutex<Option<(Instant, keylane::QueueId, keylane::Offset)>>,
@@ -52,10 +54,11 @@ struct Topic {
 }
 
 impl KeyWatch {
-    pub(crate) fn new(keys: Keys) -> Self {
+    pub(crate) fn new(keys: Keys, skips: Option<Skips>) -> Self {
         Self {
             keys,
             decoder: OnceLock::new(),
+            skips,
             missing: AtomicU64::new(0),
             last_missing: Mutex::default(),
             topics: Mutex::default(),
@@ -85,10 +88,26 @@ impl KeyWatch {
         key_of(&self.keys.routing, message, |found| self.count_missing(message, found))
     }
 
-    /// Returns whether the message is a barrier. That includes a tombstone whose entity is unknown,
-    /// which must be ordered with every entity.
+    /// Returns whether the message is a barrier. That includes a message or tombstone whose entity
+    /// is unknown, which must be ordered with every entity.
     pub(crate) fn is_barrier(&self, message: &Message) -> bool {
-        self.keys.is_barrier(message) || self.is_unplaced_tombstone(message)
+        self.keys.is_barrier(message)
+            || self.is_unplaced_tombstone(message)
+            || self.lacks_key(message)
+    }
+
+    /// Returns whether the message lacks the key field or header that it should have. One that will
+    /// not be handled needs no order, and must not make its partition wait for a stuck key.
+    fn lacks_key(&self, message: &Message) -> bool {
+        self.keys.requires_key()
+            && (message.payload().is_some() || self.keys.has_tombstone_barriers)
+            && self.keys.routing.find_key(message) == Ok(None)
+            && !self.is_skipped(message)
+            && !self.is_malformed(message)
+    }
+
+    fn is_skipped(&self, message: &Message) -> bool {
+        self.skips.as_ref().is_some_and(|skips| skips(message))
     }
 
     /// Returns whether the message is malformed, and so will not reach the handler.
@@ -122,7 +141,7 @@ impl KeyWatch {
 
     fn count_missing<'a>(&self, message: &Message, found: Found<'a>) -> Option<Cow<'a, [u8]>> {
         let key = found.ok()?;
-        if key.is_none() && !self.keys.is_barrier(message) {
+        if key.is_none() && !self.keys.is_barrier(message) && !self.is_skipped(message) {
             self.missing.fetch_add(1, Ordering::Relaxed);
             let latest = (Instant::now(), message.queue(), message.offset());
             let previous = self.last_missing.lock().replace(latest);
@@ -192,11 +211,10 @@ impl KeyWatch {
         let hint = hint.unwrap_or_default();
         let what = format!(
             "messages without {}{hint}: {}, the latest at {queue} offset {offset}. They run one at a \
-             time, in no order with other messages: {}; {}",
+             time: {}",
             self.keys.key_name(),
             self.missing(),
             self.keys.fix_for_missing(),
-            replay_advice(queue.topic()),
         );
         Some(what)
     }

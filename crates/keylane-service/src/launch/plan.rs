@@ -14,6 +14,7 @@ use crate::listeners::Listeners;
 use crate::memory::Budgets;
 use crate::options::EngineOptions;
 use crate::rules::{Controls, Limits};
+use crate::service::hooks::{Amend, amended};
 use crate::settings::Time;
 use crate::source::{Broker, SYSTEMS, Sink, Subscription};
 use crate::state::plan::{StatePlan, StateSettings};
@@ -70,6 +71,7 @@ pub(crate) struct EnginePlan {
     /// The predicate of `newest_per_key`, or `None` if that setting is off.
     pub(crate) is_state: Option<Arc<IsState>>,
     sink: Option<Sink>,
+    amend: Option<Amend>,
     customize: Option<Customize>,
 }
 
@@ -111,7 +113,7 @@ impl Plan {
         };
         let mut controls = Controls::new(Limits::read(&mut settings, "")?);
         rules_file.map_or(Ok(()), |path| controls.open(path))?;
-        let watch = Arc::new(KeyWatch::new(keys));
+        let watch = Arc::new(KeyWatch::new(keys, parts.skips));
         let engine = EnginePlan {
             settings,
             subscription,
@@ -123,6 +125,7 @@ impl Plan {
             options,
             is_state: is_state.map(Arc::new),
             sink,
+            amend: parts.amend,
             customize,
         };
         Ok(Self { origin, listeners, stop_timeout, levels, delay, engine })
@@ -153,6 +156,8 @@ impl EnginePlan {
             builder = builder.newest_per_key(move |it| is_state(it) && watch.may_be_state(it));
         }
         if let Some(sink) = self.sink.take().or(sink) {
+            // The state topic counts letters by their reasons, which must not be the amended ones.
+            let sink = amended(sink, self.amend.take());
             builder = builder.dead_letters(self.state.watch_sink(sink));
         }
         let mut certain_workers = self.workers;

@@ -2,6 +2,7 @@
 
 mod distinct;
 mod identity;
+mod missing;
 mod origin;
 mod released;
 
@@ -67,7 +68,6 @@ fn a_message_without_the_key_field_is_counted_and_reported() {
         problem.contains("key_field /after/id: 1, the latest at hooks/0 offset 2"),
         "{problem}"
     );
-    assert!(problem.contains("keylane reset --topic hooks"), "{problem}");
     assert_eq!(member.get("/status")["counters"]["keys_missing"], 1);
     assert_eq!(member.probe("/health"), (503, "degraded: key_missing\n".to_owned()));
     assert!(member.probe("/metrics").1.contains("keylane_keys_missing_total 1\n"));

@@ -10,6 +10,7 @@ mod credentials;
 mod defaults;
 mod endpoint;
 mod event;
+mod excerpts;
 mod fields;
 mod filter;
 mod logging;
@@ -22,6 +23,7 @@ mod path;
 mod payloads;
 mod preview;
 mod replies;
+mod results;
 mod routes;
 mod selection;
 mod size_limit;
@@ -286,15 +288,20 @@ fn forward(mut settings: Settings, shows_request: bool, json: bool) -> Result {
     let batch = settings.take::<NonZeroUsize>("batch").map_err(failure)?;
     let check = rehearsal::requested(&mut settings).map_err(failure)?;
     let preview = shows_request.then(|| preview::Preview::new(payloads.clone()));
-    let launch = launch(settings, payloads, endpoint.clone(), batch);
+    let launch = launch(settings.clone(), payloads, endpoint.clone(), batch);
     if let Some(is_json) = check {
-        let (report, has_passed) = check::run(launch, endpoint, batch.is_some(), preview, is_json);
+        let (report, has_passed) =
+            check::run(launch, settings, endpoint, batch.is_some(), preview, is_json);
         // Ignore write errors: the exit status carries the result even if stdout is closed.
         _ = print([report]);
         rehearsal::await_clients();
         std::process::exit(i32::from(!has_passed));
     }
     drop(context);
+    if let Some(misses::Mismatch { what, fix, .. }) = endpoint.filter.refusal(settings.clone()) {
+        rehearsal::await_clients();
+        return Err(failure(settings.invalid("filter", format!("{what}; {fix}"))));
+    }
     let (started, consumer) = mpsc::channel();
     let launch = launch.on_start(move |consumer| _ = started.send(Arc::clone(consumer)));
     let report = runtime.block_on(launch.into_future());
@@ -344,8 +351,12 @@ fn launch(
     let mut service = payloads.service(settings).count_filtered(filter.filtered());
     if keeps_newest {
         let filter = Arc::clone(&filter);
-        service = service.newest_per_key(move |message| filter.would_pass(message));
+        service = service.newest_per_key(move |message| filter.would_pass(message) == Some(true));
     }
+    let excerpts = Arc::clone(&endpoint.excerpts);
+    let service = service.amend_dead_letters(move |letter| excerpts.add_to(letter));
+    let skipping = Arc::clone(&filter);
+    let service = service.skips(move |message| skipping.would_pass(message) == Some(false));
     let unused = Arc::clone(&filter);
     let service = service.watch_unused_filters(move || {
         let all = unused.mismatches(misses::REPORT_AFTER);

@@ -67,7 +67,7 @@ fn a_check_passes_its_sample_through_filters_and_routes() {
         ("field:$.after.status=paid", "FAULT", "(nearest: /after/status, /id)"),
         ("field:/after/status=placed,paid", "FAULT", "repeat the condition"),
         ("field:/after/status=\"paid\"", "FAULT", "omit quotes"),
-        ("header:type=refund", "warning", "the filter has passed none of 161 messages"),
+        ("header:type=refund", "FAULT", "the filter passes none of 161 sampled messages"),
         ("header:test!=true", "warning", "no message has the header \"test\""),
         ("field:/after/status=paid", "ok", "121 sampled messages would be delivered, 40 filtered"),
         ("header:type=order --key-field id", "ok", "have the key_field"),
@@ -137,9 +137,10 @@ fn a_check_fetches_the_token_of_a_route() {
 fn a_run_without_a_check_warns_of_what_matches_nothing() {
     let url = Endpoint::start(|_| status(200)).url;
     let route = format!("routes.a = {{ tenants = 'acne', to = '{url}' }}");
+    let rare = "rare_selectors = true";
     for (options, settings, expected) in [
-        ("--filter header:typ=order", "", "(nearest: type, shop); correct the filter"),
-        ("--filter header:type=Order", "", "run `keylane reset --topic t --to TIME`"),
+        ("--filter header:typ=order", rare, "(nearest: type, shop); correct the filter"),
+        ("--filter header:type=Order", rare, "run `keylane reset --topic t --to TIME`"),
         ("--tenant-header shop", &route, "messages (nearest: acme)"),
     ] {
         let shell = shop();

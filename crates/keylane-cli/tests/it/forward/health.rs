@@ -9,7 +9,11 @@ use super::telemetry::start_with_probes;
 use super::{Endpoint, Process, status, wait_until};
 use crate::Shell;
 
-fn start(shell: &Shell, url: &str, settings: &str) -> (Process, impl Fn(&str) -> String + use<>) {
+pub(super) fn start(
+    shell: &Shell,
+    url: &str,
+    settings: &str,
+) -> (Process, impl Fn(&str) -> String + use<>) {
     std::fs::write(shell.path("forward.toml"), settings).unwrap();
     let mut command = shell.command(&format!(
         "forward --log log --topic t --group g --dead-letter-topic dead --config forward.toml \

@@ -66,7 +66,7 @@ fn the_log_can_be_json_lines() {
         endpoint.url
     );
     for (more, status, level, text) in
-        [("", 0, "WARN", "HTTP 400"), ("--path x", 2, "ERROR", "--path")]
+        [("", 0, "ERROR", "HTTP 400"), ("--path x", 2, "ERROR", "--path")]
     {
         let [_, log] = shell.run(&format!("{options} {more}"), status);
         let lines: Vec<Value> = log.lines().map(|it| serde_json::from_str(it).expect(it)).collect();
@@ -81,6 +81,8 @@ fn the_log_can_be_json_lines() {
 #[test]
 #[ignore = "long: cargo xtask ci --only scenarios"]
 fn a_selector_that_matches_nothing_is_a_problem_unless_it_is_rare() {
+    const ONCE: &str = "--admin false --probes false --stop-at-end";
+
     let url = Endpoint::start(|_| status(200)).url;
     for (settings, text) in [
         ("filter = 'header:typ=paid'", "t: the filter has passed none of 100 messages"),
@@ -91,6 +93,11 @@ fn a_selector_that_matches_nothing_is_a_problem_unless_it_is_rare() {
         for is_rare in [false, true] {
             let shell = Shell::new();
             shell.fill_numbers(100, 1);
+            if settings.contains("=paid") {
+                // A group that has run before starts with a filter that passes nothing.
+                shell.run(&format!("forward --log log --topic t --group g --to {url} {ONCE}"), 0);
+                shell.fill_numbers(100, 1);
+            }
             let rare = if is_rare { "rare_selectors = true" } else { "" };
             std::fs::write(shell.path("forward.toml"), format!("{settings}\n{rare}")).unwrap();
             let options = format!("--log log --topic t --group g --to {url} --config forward.toml");

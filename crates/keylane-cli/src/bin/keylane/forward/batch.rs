@@ -13,12 +13,11 @@ use keylane_service::{BatchCall, BatchOutcome, BoxError, Call, Outcome};
 use super::endpoint::{CONTENT_TOO_LARGE, Endpoint, Reply, Request, Withheld, outcome, withhold};
 use super::event::{Encoded, Event};
 use super::payloads::Decoded;
+use super::results::Unusable;
 use super::routes::Target;
 use super::statuses::Action;
 use super::transport::NoResponse;
 
-/// The status of a response with a result per message.
-const MULTI_STATUS: u16 = 207;
 /// The status of a message that the receiver did not process because an earlier one failed.
 const FAILED_DEPENDENCY: u16 = 424;
 /// The outcome of a message that was not sent or not processed. It does not count as an attempt.
@@ -115,7 +114,7 @@ async fn send(
         calls = &calls[..events.len()];
         let encoded = Encoded::batch(&events);
         drop(events);
-        let (request, reply) = match endpoint.send(target, &encoded, Some(MULTI_STATUS)).await {
+        let (request, reply) = match endpoint.send(target, &encoded, Some(calls.len())).await {
             Ok(exchange) => exchange,
             Err(NoResponse::Broken(error)) => return Err(error.into()),
             Err(NoResponse::Unreachable(error)) => {
@@ -163,10 +162,15 @@ fn results(
     request: &Request<'_>,
     reply: &Reply,
 ) -> Result<Vec<Handled>, BoxError> {
-    if reply.status == MULTI_STATUS {
-        let results = request.results.as_ref().filter(|results| results.len() == calls.len());
-        let results = results.ok_or("HTTP 207 without a JSON array of one status per event")?;
-        return Ok(outcomes(calls, request, results));
+    match &request.results {
+        Ok(Some(results)) => return Ok(outcomes(calls, request, results)),
+        Ok(None) => {}
+        Err(Unusable) => {
+            let status = reply.status;
+            return Err(
+                format!("HTTP {status} without a JSON array of one status per event").into()
+            );
+        }
     }
     let may_concern_one_message = match reply.action {
         Action::DeadLetter | Action::Retry => true,

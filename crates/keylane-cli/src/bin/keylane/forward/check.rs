@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keylane_service::rehearsal::{self, Fate, Finding, Rehearsal};
-use keylane_service::{Call, Launch};
+use keylane_service::{Call, Launch, Settings};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
@@ -68,6 +68,7 @@ impl Rehearsal for DryRun {
 /// within a tokio runtime's context.
 pub(super) fn run(
     launch: Launch,
+    settings: Settings,
     endpoint: Endpoint,
     is_batched: bool,
     preview: Option<Preview>,
@@ -79,7 +80,7 @@ pub(super) fn run(
     let check = rehearsal::check(launch, Arc::<DryRun>::clone(&dry_run), || {
         let mut probed = Handle::current().block_on(probes.join_all());
         probed.sort_by_key(|(position, _)| *position);
-        dry_run.selectors().into_iter().chain(probed.into_iter().map(|it| it.1)).collect()
+        dry_run.selectors(settings).into_iter().chain(probed.into_iter().map(|it| it.1)).collect()
     });
     let report = match (dry_run.preview.as_ref().map(Preview::text), is_json) {
         (None, false) => check.to_string(),
@@ -97,7 +98,7 @@ pub(super) fn run(
 }
 
 impl DryRun {
-    fn selectors(&self) -> Vec<Finding> {
+    fn selectors(&self, settings: Settings) -> Vec<Finding> {
         let Endpoint { filter, routes, .. } = &self.endpoint;
         let finding = |kind, Mismatch { what, fix, level, .. }| match level == Level::Mistake {
             true => Finding::fault(kind, what, fix),
@@ -106,6 +107,11 @@ impl DryRun {
         let mut mismatches = filter.mismatches(1);
         if mismatches.is_empty() {
             mismatches = filter.unused_values();
+        }
+        // The check must fail if the start would.
+        if !filter.has_passed_any() && mismatches.iter().all(|found| found.level != Level::Mistake)
+        {
+            mismatches = filter.refusal(settings).map_or(mismatches, |refusal| vec![refusal]);
         }
         let mut findings: Vec<_> = mismatches.into_iter().map(|it| finding("filter", it)).collect();
         let used = self.used.lock();

@@ -9,13 +9,15 @@ use keylane_service::{Call, Error, Outcome, SchemaRegistry, Settings};
 
 use super::credentials::RequestAuth;
 use super::event::{Encoded, Encoder};
+use super::excerpts::Excerpts;
 use super::filter::Filter;
 use super::meters::End;
 use super::network::Network;
 use super::payloads::Decoded;
 use super::replies::Replies;
+use super::results::{Entry, Unusable, may_hold_results};
 use super::routes::{Route, Routes, Target, peek};
-use super::statuses::{Action, Entry, Statuses, retry_after};
+use super::statuses::{Action, Statuses, retry_after};
 use super::transport::{Content, Needed, NoResponse, Post, Transport};
 
 /// The header size from which servers may refuse a request. With HTTP/2, some of them close the
@@ -32,6 +34,7 @@ const SECRET_BYTES_MIN: usize = 4;
 #[derive(Clone)]
 pub(super) struct Endpoint {
     pub(super) encoder: Arc<Encoder>,
+    pub(super) excerpts: Arc<Excerpts>,
     pub(super) filter: Arc<Filter>,
     pub(super) routes: Arc<Routes>,
     pub(super) transport: Transport,
@@ -48,9 +51,8 @@ pub(super) struct Request<'a> {
     has_large_headers: bool,
     /// The response's headers and completeness, if its body was requested in full.
     content: Option<Content>,
-    /// The per-message results of a batch, if the response has the `result_status` and a valid
-    /// body.
-    pub(super) results: Option<Vec<Reply>>,
+    /// The per-message results of a batch, if the response has any.
+    pub(super) results: Result<Option<Vec<Reply>>, Unusable>,
 }
 
 /// An HTTP response or, for a batch, the part of the response that concerns one message.
@@ -99,10 +101,10 @@ pub(super) fn withhold(call: &Call<Endpoint>, reason: Withheld) -> Handled {
 }
 
 pub(super) fn outcome(call: &Call<Endpoint>, request: &Request<'_>, reply: &Reply) -> Handled {
-    reply.action.outcome(reply.status, reply.retry_after, || match reply.action {
-        // Omit the body, because an authentication error may quote parts of a credential.
-        Action::Outage => request.summarize(reply),
-        _ => request.describe(call, reply),
+    reply.action.outcome(reply.status, reply.retry_after, || {
+        let error = request.describe(call, reply);
+        call.excerpts.record(call.message(), &error, request.excerpt(call, reply));
+        error
     })
 }
 
@@ -126,6 +128,7 @@ impl Endpoint {
         let transport = Transport::new(settings, routes.origins(), &network, concurrency)?;
         Ok(Self {
             encoder: encoder.into(),
+            excerpts: Arc::default(),
             filter: filter.into(),
             routes: routes.into(),
             transport,
@@ -150,19 +153,18 @@ impl Endpoint {
         Reply { status, action, retry_after, body }
     }
 
-    fn results_of(&self, reply: &Reply) -> Option<Vec<Reply>> {
-        let entries = serde_json::from_slice::<Vec<Entry>>(&reply.body).ok()?;
-        let result = |(status, body)| self.reply(status, reply.retry_after, body);
-        Some(entries.into_iter().map(Entry::into_parts).map(result).collect())
+    fn results(&self, entries: Vec<Entry>, retry_after: Option<Duration>) -> Vec<Reply> {
+        let result = |entry: Entry| self.reply(entry.status(), retry_after, entry.into_body());
+        entries.into_iter().map(result).collect()
     }
 
-    /// Sends a request. If the response has the status `result_status`, its body is read in full
-    /// and parsed as per-message results.
+    /// Sends a request. `events` is the size of a batch, whose response may have a result for each
+    /// event.
     pub(super) async fn send<'a>(
         &self,
         target: &Target<'a>,
         encoded: &Encoded,
-        result_status: Option<u16>,
+        events: Option<usize>,
     ) -> Result<(Request<'a>, Reply), NoResponse> {
         let route = target.route;
         let Route { label, credentials, .. } = route;
@@ -183,9 +185,10 @@ impl Endpoint {
             headers,
             body: &encoded.body,
             is_risky: encoded.fields.size() + target.url.target().len() > LARGE_HEAD_BYTES,
-            needed: result_status
-                .map(Needed::status)
-                .or(self.replies.as_deref().map(Replies::needed)),
+            needed: match events {
+                Some(_) => Some(Needed { is_awaited: may_hold_results, ..Needed::new(200..300) }),
+                None => self.replies.as_deref().map(Replies::needed),
+            },
         };
         let mut response = self.transport.post(post).await.map_err(|failure| match failure {
             NoResponse::Unreachable(error) => {
@@ -201,16 +204,22 @@ impl Endpoint {
         let delay = response.retry_after.as_ref().and_then(|value| value.to_str().ok());
         let delay = delay.and_then(|delay| retry_after(delay, SystemTime::now()));
         let reply = self.reply(response.status, delay, std::mem::take(&mut response.body));
-        let results = (result_status == Some(reply.status)).then(|| self.results_of(&reply));
+        let content = response.content.take();
+        let entries = match (events, &content) {
+            (Some(events), Some(content)) => {
+                route.results.read(reply.status, content, &reply.body, events)
+            }
+            _ => Ok(None),
+        };
+        let results = entries.map(|entries| Some(self.results(entries?, delay)));
         let all = || std::iter::once(&reply).chain(results.iter().flatten().flatten());
         if all().any(|reply| reply.status == 401) {
             credentials.refused(&auth);
         }
-        if matches!(results, Some(None)) || all().any(Reply::should_retire_connection) {
+        if results.is_err() || all().any(Reply::should_retire_connection) {
             response.mark_connection_suspect();
         }
-        let content = response.content.take();
-        Ok((Request { route, auth, has_large_headers, content, results: results.flatten() }, reply))
+        Ok((Request { route, auth, has_large_headers, content, results }, reply))
     }
 }
 
@@ -233,20 +242,24 @@ impl Reply {
 }
 
 impl Request<'_> {
-    fn summarize(&self, reply: &Reply) -> String {
-        format!("{}HTTP {}", self.route.label, reply.status)
-    }
-
-    /// Returns an error text with the status and the start of the body, in which credentials are
-    /// redacted.
+    /// Returns an error text with the status. It omits the body, which may quote the message.
     pub(super) fn describe(&self, call: &Call<Endpoint>, reply: &Reply) -> String {
-        let mut text = self.summarize(reply);
+        let mut text = format!("{}HTTP {}", self.route.label, reply.status);
         // For oversized headers, nginx and HAProxy respond with 400 and do not say which header is
         // too large.
         if reply.status == 431
             || (self.has_large_headers && matches!(reply.status, 400 | 413 | 494))
         {
             text += &format!(" ({})", call.encoder.largest_part(call));
+        }
+        text
+    }
+
+    /// Returns the start of the body for a dead letter, with credentials redacted.
+    fn excerpt(&self, call: &Call<Endpoint>, reply: &Reply) -> String {
+        // An authentication error may quote parts of a credential, which cannot be redacted.
+        if reply.action == Action::Outage {
+            return String::new();
         }
         let mut body = String::from_utf8_lossy(reply.body.trim_ascii()).into_owned();
         let secrets = self.route.credentials.secrets(&self.auth).chain(self.route.url.secrets());
@@ -257,9 +270,6 @@ impl Request<'_> {
         for secret in secrets {
             body = body.replace(secret, "***");
         }
-        match printable(body.as_bytes(), EXCERPT_CHARS) {
-            excerpt if excerpt.is_empty() => text,
-            excerpt => format!("{text}: {excerpt}"),
-        }
+        printable(body.as_bytes(), EXCERPT_CHARS)
     }
 }

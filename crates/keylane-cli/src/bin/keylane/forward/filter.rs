@@ -1,6 +1,8 @@
 //! Decides which messages are skipped instead of sent.
 
 mod advice;
+mod drift;
+mod trial;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -37,6 +39,28 @@ enum Subject {
     Header(String),
     /// The segments of a JSON pointer, and its text.
     Field(Vec<String>, String),
+}
+
+impl Subject {
+    fn field(pointer: String) -> Self {
+        let unescape = |segment: &str| segment.replace("~1", "/").replace("~0", "~");
+        Self::Field(pointer.split('/').skip(1).map(unescape).collect(), pointer)
+    }
+
+    fn is_field(&self) -> bool {
+        matches!(self, Self::Field(..))
+    }
+
+    /// Returns the subject of the same kind that has this header name or pointer.
+    fn renamed(&self, name: &str) -> Self {
+        if self.is_field() { Self::field(name.to_owned()) } else { Self::Header(name.to_owned()) }
+    }
+
+    /// Returns whether a condition on this subject applies to the message. A tombstone has no
+    /// fields, but must reach a receiver that stores the entity, so it passes all conditions on them.
+    fn applies_to(&self, message: &Message) -> bool {
+        !self.is_field() || message.payload().is_some()
+    }
 }
 
 #[derive(Default)]
@@ -94,15 +118,23 @@ impl Filter {
         let evidence = self.evidence_of(topic);
         let (mut passes, mut should_report) = (true, false);
         for (index, (subject, condition)) in self.conditions.iter().enumerate() {
-            // A tombstone has no fields, but must reach a receiver that stores the entity, so it
-            // passes all conditions on fields.
-            if matches!(subject, Subject::Field(..)) && message.payload().is_none() {
+            if !subject.applies_to(message) {
                 continue;
             }
             let value = self.value(subject, message)?;
-            should_report |=
-                evidence.record_value(index, value.as_deref(), || self.names(subject, message));
-            if !condition.accepts(value.as_deref()) {
+            let value = value.as_deref();
+            let names = || self.names(subject, message);
+            let is_accepted = condition.accepts(value);
+            should_report |= evidence.record_value(index, value, names);
+            if !condition.one_of.is_empty() {
+                let drift = evidence.drift(index);
+                should_report |= match value {
+                    _ if is_accepted => drift.record_match(message),
+                    Some(value) => drift.record_other_value(message, value),
+                    None => drift.record_absence(message, names),
+                };
+            }
+            if !is_accepted {
                 passes = false;
                 break;
             }
@@ -118,11 +150,19 @@ impl Filter {
         Ok(passes)
     }
 
-    /// Returns whether a message with a payload [passes](Self::passes), without counting it.
-    pub(super) fn would_pass(&self, message: &Message) -> bool {
-        self.conditions.iter().all(|(subject, condition)| {
-            self.value(subject, message).is_ok_and(|value| condition.accepts(value.as_deref()))
-        })
+    /// Like [`passes`](Self::passes), without counting the message. Returns `None` if that fails.
+    pub(super) fn would_pass(&self, message: &Message) -> Option<bool> {
+        if self.skips_tombstones && message.payload().is_none() {
+            return Some(false);
+        }
+        for (subject, condition) in &self.conditions {
+            if subject.applies_to(message)
+                && !condition.accepts(self.value(subject, message).ok()?.as_deref())
+            {
+                return Some(false);
+            }
+        }
+        Some(true)
     }
 
     fn value<'a>(
@@ -165,20 +205,19 @@ fn parse(text: &str) -> Option<(Subject, bool, &str)> {
     if value.starts_with('=') || subject.ends_with(' ') {
         return None;
     }
-    let unescape = |segment: &str| segment.replace("~1", "/").replace("~0", "~");
     let subject = match subject.split_once(':')? {
         (_, "") => return None,
         ("header", name) => Subject::Header(name.to_owned()),
-        ("field", name) => {
-            let pointer = match name.starts_with('/') {
-                true => name.to_owned(),
-                false => format!("/{}", name.replace('~', "~0").replace('/', "~1")),
-            };
-            Subject::Field(pointer.split('/').skip(1).map(unescape).collect(), pointer)
-        }
+        ("field", pointer) if pointer.starts_with('/') => Subject::field(pointer.to_owned()),
+        ("field", name) => Subject::field(format!("/{}", escape(name))),
         _ => return None,
     };
     Some((subject, is_negated, value))
+}
+
+/// Turns a member's name into a segment of a JSON pointer.
+fn escape(name: &str) -> String {
+    name.replace('~', "~0").replace('/', "~1")
 }
 
 fn why_not_json(payload: &[u8]) -> &'static str {

@@ -201,7 +201,7 @@ impl Server {
             headers: || headers.clone(),
             body: &Bytes::from(form),
             is_risky: false,
-            needed: Some(Needed::status(200)),
+            needed: Some(Needed::new(200..201)),
         };
         match self.transport.post(post).await {
             Ok(response) => parse(response.status, &response.body).map_err(|text| ConnectError {

@@ -58,7 +58,7 @@ impl Replies {
     }
 
     pub(super) fn needed(&self) -> Needed {
-        Needed { statuses: 200..300, bytes_max: self.bytes_max }
+        Needed { bytes_max: self.bytes_max, ..Needed::new(200..300) }
     }
 
     /// Returns the outcome of a successful response, with its body as an output. An incomplete body

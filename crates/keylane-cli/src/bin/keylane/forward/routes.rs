@@ -18,6 +18,7 @@ use super::misses::{Level, Mismatch, Misses, REPORT_AFTER, topic_of};
 use super::network::Network;
 use super::oauth;
 use super::path::{Template, Variable};
+use super::results::ResultReader;
 use super::size_limit::SizeLimit;
 use super::url::{Origin, Url};
 
@@ -72,6 +73,7 @@ pub(super) struct Route {
     path: Option<Template>,
     pub(super) credentials: Arc<Credentials>,
     pub(super) batch_limit: SizeLimit,
+    pub(super) results: ResultReader,
     pub(super) meters: RouteMeters,
 }
 
@@ -211,6 +213,7 @@ impl Routes {
             path,
             credentials,
             batch_limit: SizeLimit::new(batch_bytes_max.map_or(usize::MAX, NonZeroUsize::get)),
+            results: ResultReader::default(),
             meters: RouteMeters::new(name),
         });
         Ok(self.all.len() - 1)

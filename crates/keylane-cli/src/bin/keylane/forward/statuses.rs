@@ -6,7 +6,6 @@ use std::time::{Duration, SystemTime};
 
 use keylane_service::keylane::{Handled, Outcome};
 use serde::{Deserialize, Deserializer};
-use serde_json::Value;
 
 mod actions;
 
@@ -78,25 +77,6 @@ pub(super) fn retry_after(value: &str, now: SystemTime) -> Option<Duration> {
         _ => until(httpdate::parse_http_date(value).ok()?),
     };
     Some(delay.clamp(RETRY_AFTER_MIN, RETRY_AFTER_MAX))
-}
-
-/// One message's result in the response to a batch: `200`, or `{"status": 422, "error": "..."}`.
-#[derive(Debug, Deserialize)]
-#[serde(untagged)]
-pub(super) enum Entry {
-    Status(u16),
-    Detailed { status: u16, error: Option<Value> },
-}
-
-impl Entry {
-    /// Returns the status, and the error in the form of a response body.
-    pub(super) fn into_parts(self) -> (u16, Vec<u8>) {
-        match self {
-            Self::Status(status) | Self::Detailed { status, error: None } => (status, Vec::new()),
-            Self::Detailed { status, error: Some(Value::String(text)) } => (status, text.into()),
-            Self::Detailed { status, error: Some(json) } => (status, json.to_string().into()),
-        }
-    }
 }
 
 #[cfg(test)]

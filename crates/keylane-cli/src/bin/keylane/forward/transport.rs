@@ -73,16 +73,18 @@ pub(super) struct Post<'a, H> {
     pub(super) needed: Option<Needed>,
 }
 
-/// Selects the responses whose body the caller needs in full. The transport applies no timeout to
-/// reading those bodies.
+/// Selects the responses whose body the caller needs in full.
 pub(super) struct Needed {
     pub(super) statuses: Range<u16>,
     pub(super) bytes_max: usize,
+    /// Decides whether to wait for a body that takes longer than `BODY_TIME_MAX`, given the status,
+    /// the headers and the body's start. The transport applies no timeout to that wait.
+    pub(super) is_awaited: fn(u16, &HeaderMap, &[u8]) -> bool,
 }
 
 impl Needed {
-    pub(super) fn status(status: u16) -> Self {
-        Self { statuses: status..status + 1, bytes_max: RESULT_BYTES_MAX }
+    pub(super) fn new(statuses: Range<u16>) -> Self {
+        Self { statuses, bytes_max: RESULT_BYTES_MAX, is_awaited: |_, _, _| true }
     }
 }
 
@@ -270,12 +272,17 @@ async fn receive(
     let needed = needed.filter(|needed| needed.statuses.contains(&status));
     let is_unframed = stream.has_unknown_length() && !head.headers.contains_key(TRANSFER_ENCODING);
     let mut body = Vec::new();
-    let read = match &needed {
-        _ if stream.is_empty() => Ok(()),
-        Some(needed) => stream.read(&mut body, needed.bytes_max).await,
-        None => timeout(BODY_TIME_MAX, stream.read(&mut body, BODY_BYTES_MAX))
-            .await
-            .unwrap_or_else(|late| Err(Incomplete::Interrupted(late.to_string()))),
+    let bytes_max = needed.as_ref().map_or(BODY_BYTES_MAX, |needed| needed.bytes_max);
+    let read = match stream.is_empty() {
+        true => Ok(Ok(())),
+        false => timeout(BODY_TIME_MAX, stream.read(&mut body, bytes_max)).await,
+    };
+    let read = match (read, &needed) {
+        (Ok(read), _) => read,
+        (Err(_), Some(needed)) if (needed.is_awaited)(status, &head.headers, &body) => {
+            stream.read(&mut body, bytes_max).await
+        }
+        (Err(late), _) => Err(Incomplete::Interrupted(late.to_string())),
     };
     // A 421 (Misdirected Request) means that this connection reaches the wrong server. Only HTTP/2
     // can reuse a connection after an incompletely read body.

@@ -1,19 +1,24 @@
-//! Explains a filter that matches nothing. It never shows a message's values.
+//! Explains a filter that matches nothing, or nothing any more. It never shows a message's values.
 
 use std::sync::Arc;
 
 use keylane_service::Message;
 use serde_json::Value;
 
-use super::{Condition, Filter, Subject};
+use super::drift::{Change, Drift};
+use super::{Condition, Filter, Subject, escape};
 use crate::forward::misses::{Level, Mismatch, Misses};
 
 const FIX: &str = "correct the filter";
 const FIX_UNLESS_RARE: &str = "correct the filter, unless such messages are rare";
 const LITERAL: &str =
     "values are literal, so omit quotes and repeat the condition for each alternative";
-const FIX_OR_DECLARE: &str =
+pub(super) const FIX_OR_DECLARE: &str =
     "correct the filter; if such messages are rare, set rare_selectors to true";
+
+/// Longer pointers are not listed. Each repeats the names above it, so their total size could
+/// otherwise be quadratic in the size of the message.
+const POINTER_BYTES_MAX: usize = 200;
 
 /// Statistics on how the filter has matched the messages of one topic.
 pub(super) struct Evidence {
@@ -24,6 +29,7 @@ pub(super) struct Evidence {
 
 struct Seen {
     present: Misses,
+    drift: Drift,
     /// The match statistics of each value that the condition lists. Here a miss is a message whose
     /// value differs from the listed value only in case or surrounding whitespace.
     spellings: Vec<(String, Misses)>,
@@ -38,12 +44,16 @@ impl Evidence {
         value: Option<&[u8]>,
         names: impl FnOnce() -> Vec<Vec<u8>>,
     ) -> bool {
-        let Seen { present, spellings } = &self.subjects[index];
+        let Seen { present, spellings, .. } = &self.subjects[index];
         let is_due = present.record(value.is_some(), names);
         let Some(value) = value.and_then(|it| str::from_utf8(it).ok()) else { return is_due };
         let exact = spellings.iter().find(|it| it.0 == value);
         let similar = exact.or_else(|| spellings.iter().find(|it| folded(&it.0).eq(folded(value))));
         similar.is_some_and(|(_, misses)| misses.record(exact.is_some(), Vec::new))
+    }
+
+    pub(super) fn drift(&self, index: usize) -> &Drift {
+        &self.subjects[index].drift
     }
 
     /// Records whether a message passed the whole filter. Returns whether a mismatch should now be
@@ -57,12 +67,12 @@ fn folded(text: &str) -> impl Iterator<Item = char> {
     text.trim().chars().flat_map(char::to_lowercase)
 }
 
-fn is_list(value: &str) -> bool {
+pub(super) fn is_list(value: &str) -> bool {
     value.contains([',', '"', '\'', '|', '*'])
 }
 
 impl Subject {
-    fn describe(&self) -> (&'static str, &str) {
+    pub(super) fn describe(&self) -> (&'static str, &str) {
         match self {
             Self::Header(name) => ("header", name),
             Self::Field(_, pointer) => ("field", pointer),
@@ -78,7 +88,7 @@ impl Filter {
         let seen = |condition: &Condition| {
             let values = condition.one_of.iter().chain(&condition.none_of);
             let spellings = values.map(|it| (it.clone(), Misses::default())).collect();
-            Seen { present: Misses::default(), spellings }
+            Seen { present: Misses::default(), drift: Drift::default(), spellings }
         };
         let subjects = self.conditions.values().map(seen).collect();
         let evidence = Arc::new(Evidence { passed: Misses::default(), subjects });
@@ -86,7 +96,7 @@ impl Filter {
     }
 
     /// Returns the conditions that have matched none of a topic's messages, after at least `min`
-    /// messages.
+    /// messages, and those that have stopped matching.
     pub(in crate::forward) fn mismatches(&self, min: u64) -> Vec<Mismatch> {
         let topics: Vec<_> = self.evidence.read().keys().copied().collect();
         topics.into_iter().flat_map(|topic| self.mismatches_of(topic, min)).collect()
@@ -129,6 +139,16 @@ impl Filter {
                 (cause, unless_rare(Level::Mistake, FIX))
             } else if skipped.is_some() && condition.one_of.iter().any(|it| is_list(it)) {
                 (LITERAL.to_owned(), unless_rare(Level::Mistake, FIX))
+            } else if let Some(change) = seen.drift.change() {
+                let (count, what) = match change {
+                    Change::Absent(count) => (count, "lack"),
+                    Change::OtherValues(count) => (count, "have new values in"),
+                };
+                let cause = format!(
+                    "since its last match, the filter has skipped about {count} messages that {what} \
+                     the {kind} {name:?}, so the producer may have changed"
+                );
+                (cause, unless_rare(Level::Suspicious, FIX_OR_DECLARE))
             } else {
                 continue;
             };
@@ -138,6 +158,11 @@ impl Filter {
             found.push(mismatch(None, unless_rare(Level::Suspicious, FIX_OR_DECLARE), true));
         }
         found
+    }
+
+    /// Returns whether any message with a payload has passed.
+    pub(in crate::forward) fn has_passed_any(&self) -> bool {
+        self.evidence.read().values().any(|evidence| evidence.passed.has_matched())
     }
 
     /// Returns the filter values that no sampled message has, for `--check`. Such a typo goes
@@ -171,10 +196,12 @@ impl Filter {
         let mut pointers = Vec::new();
         while let Some((pointer, value)) = pending.pop() {
             match value {
+                _ if pointer.len() > POINTER_BYTES_MAX => {}
                 Value::Object(members) => {
-                    pending.extend(members.into_iter().map(|(name, value)| {
-                        (format!("{pointer}/{}", name.replace('~', "~0").replace('/', "~1")), value)
-                    }))
+                    let child = |(name, value): (String, _)| {
+                        (format!("{pointer}/{}", escape(&name)), value)
+                    };
+                    pending.extend(members.into_iter().map(child));
                 }
                 Value::Null => {}
                 _ => pointers.extend((!pointer.is_empty()).then(|| pointer.into_bytes())),

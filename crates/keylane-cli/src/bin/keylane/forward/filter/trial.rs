@@ -1,0 +1,153 @@
+//! Tries the filter on the topics' messages before the start, because a wrong one would commit all of
+//! them undelivered.
+//!
+//! A filter that passes nothing is refused only if it is evidently new: the group has not run yet,
+//! or the filter looks misspelled. Otherwise a quiet period could prevent a restart.
+
+use std::ops::ControlFlow;
+use std::time::{Duration, Instant};
+
+use keylane_service::rehearsal::Sampler;
+use keylane_service::{BoxError, Message, Settings};
+
+use super::advice::{FIX_OR_DECLARE, is_list};
+use super::{Condition, Filter, Subject};
+use crate::forward::misses::{Level, Mismatch, Misses};
+
+/// The longest delay of a start. It ends at the first message that passes.
+const TIME_MAX: Duration = Duration::from_secs(8);
+const SAMPLE_MAX: u64 = 10_000;
+/// The number of older messages that are searched before a filter is refused.
+const SEARCH_MAX: u64 = 200_000;
+/// Fewer messages say little about a filter, unless it looks misspelled.
+const SAMPLE_MIN: u64 = 20;
+/// The number of messages in which misspellings are sought, which takes a full parse.
+const COMPARED_MAX: u64 = 1_000;
+
+struct Trial<'a> {
+    filter: &'a Filter,
+    skipped: u64,
+    /// Whether a message has passed, or could not be judged because the registry is unavailable.
+    may_pass: bool,
+    is_misspelled: bool,
+    /// For each condition, whether any message has its header or field.
+    present: Vec<Misses>,
+}
+
+impl Filter {
+    /// Samples the topics, and returns the reason if the filter must be refused. If they cannot be
+    /// read, it is accepted: the service reports that fault, and starts also while a broker is down.
+    pub(in crate::forward) fn refusal(&self, settings: Settings) -> Option<Mismatch> {
+        if self.conditions.is_empty() || self.is_rare {
+            return None;
+        }
+        let present = self.conditions.keys().map(|_| Misses::default()).collect();
+        let mut trial =
+            Trial { filter: self, skipped: 0, may_pass: false, is_misspelled: false, present };
+        match trial.is_refused(settings) {
+            Ok(is_refused) => is_refused.then(|| trial.describe()),
+            Err(error) => {
+                log::warn!("the filter could not be tried on a sample of the messages: {error}");
+                None
+            }
+        }
+    }
+
+    /// Returns whether the message would meet the condition if its name or a value were corrected.
+    fn nearly_meets(&self, subject: &Subject, condition: &Condition, message: &Message) -> bool {
+        let accepts_at = |subject: &Subject| {
+            self.value(subject, message).is_ok_and(|value| condition.accepts(value.as_deref()))
+        };
+        if accepts_at(subject) {
+            return true;
+        }
+        if let Ok(Some(value)) = self.value(subject, message) {
+            let value = String::from_utf8_lossy(&value);
+            let is_listed = |wanted: &str| is_list(wanted) && wanted.contains(&*value);
+            return condition
+                .one_of
+                .iter()
+                .any(|wanted| resemble(wanted, &value) || is_listed(wanted));
+        }
+        let (_, wanted) = subject.describe();
+        self.names(subject, message).iter().filter_map(|name| str::from_utf8(name).ok()).any(
+            |name| {
+                resemble(last_segment(wanted), last_segment(name))
+                    && accepts_at(&subject.renamed(name))
+            },
+        )
+    }
+}
+
+impl Trial<'_> {
+    fn is_refused(&mut self, settings: Settings) -> Result<bool, BoxError> {
+        let mut sampler = Sampler::open(settings, Instant::now() + TIME_MAX)?;
+        for limit in [SAMPLE_MAX, SEARCH_MAX] {
+            sampler.read(limit, |message| self.add(message))?;
+            let is_untried = sampler.is_new_group() && self.skipped >= SAMPLE_MIN;
+            if self.may_pass || !(is_untried || self.is_misspelled) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    fn add(&mut self, message: &Message) -> ControlFlow<()> {
+        let filter = self.filter;
+        // A tombstone passes every condition on a field, even a mistyped one.
+        if message.payload().is_none() && filter.conditions.keys().any(Subject::is_field) {
+            return ControlFlow::Continue(());
+        }
+        let lacks_schema = filter.registry.iter().any(|registry| registry.fetch(message).is_err());
+        let passes = filter.would_pass(message);
+        if lacks_schema || passes == Some(true) {
+            self.may_pass = true;
+            return ControlFlow::Break(());
+        }
+        if passes == Some(false) {
+            self.add_skipped(message);
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn add_skipped(&mut self, message: &Message) {
+        let filter = self.filter;
+        self.skipped += 1;
+        for (subject, present) in filter.conditions.keys().zip(&self.present) {
+            let is_present = matches!(filter.value(subject, message), Ok(Some(_)));
+            present.record(is_present, || filter.names(subject, message));
+        }
+        if !self.is_misspelled && self.skipped <= COMPARED_MAX && message.payload().is_some() {
+            let mut conditions = filter.conditions.iter();
+            self.is_misspelled = conditions
+                .all(|(subject, condition)| filter.nearly_meets(subject, condition, message));
+        }
+    }
+
+    fn describe(&self) -> Mismatch {
+        let mut what = format!("the filter passes none of {} sampled messages", self.skipped);
+        for (subject, present) in self.filter.conditions.keys().zip(&self.present) {
+            if !present.has_matched() {
+                let (kind, name) = subject.describe();
+                what += &format!("; none has the {kind} {name:?}{}", present.suggest(name));
+            }
+        }
+        Mismatch { what, fix: FIX_OR_DECLARE, level: Level::Mistake, replay: None }
+    }
+}
+
+fn last_segment(name: &str) -> &str {
+    name.rsplit(['/', '.']).next().unwrap_or(name)
+}
+
+/// Returns whether one text could be a misspelling of the other. Texts that differ in a digit or in
+/// their first letter usually mean different things, as `eu-1` and `eu-2` or `paid` and `unpaid` do.
+fn resemble(one: &str, other: &str) -> bool {
+    let [one, other] = [one, other].map(|text| text.trim().to_lowercase());
+    let edits_max = one.len().max(other.len()).saturating_sub(3).min(2);
+    let digits = |text: &str| text.replace(|character: char| !character.is_ascii_digit(), "");
+    one.len().abs_diff(other.len()) <= edits_max
+        && one.chars().next() == other.chars().next()
+        && digits(&one) == digits(&other)
+        && strsim::osa_distance(&one, &other) <= edits_max
+}
