@@ -1,7 +1,7 @@
 //! The RocketMQ source, on the mock broker of the adaptor's tests. The broker runs in the parent
 //! process.
 
-use keylane_rocketmq::{Config, RocketMqSource};
+use keylane_rocketmq::{Config, KeyFrom, RocketMqSource};
 
 use super::{Filled, Result, Shape};
 
@@ -27,5 +27,5 @@ pub(super) fn fill(shape: Shape) -> Filled {
 }
 
 pub(super) fn source(name_server: &str) -> Result<RocketMqSource> {
-    Ok(RocketMqSource::new(Config::new([name_server], "g").subscribe("t", "*"))?)
+    Ok(RocketMqSource::new(Config::new([name_server], "g").subscribe("t", "*").key(KeyFrom::Keys))?)
 }

@@ -16,8 +16,7 @@
 use std::env;
 
 use example_bank::{TIMEOUTS, connect, consume, ids};
-use keylane::rocketmq::{Access, Client, Config, KeyFrom, Outgoing};
-use keylane::rocketmq::{RocketMqDeadLetters, RocketMqSource};
+use keylane::rocketmq::{Client, Config, KeyFrom, Outgoing, RocketMqSource};
 use keylane::{BoxError, Message};
 
 fn main() -> Result<(), BoxError> {
@@ -38,12 +37,11 @@ fn run(name_server: &str, topic: &str, database_url: &str) -> Result<(), BoxErro
     let config = Config::new([name_server], topic)
         .subscribe(topic, "*")
         .state_topic(format!("{topic}-state"));
+    let dead = config.dead_letters_in(dead_letter_topic(topic))?;
     let source = RocketMqSource::new(config.key(KeyFrom::Property("__SHARDINGKEY".to_owned())))?;
-    let dead =
-        RocketMqDeadLetters::to_topic([name_server], dead_letter_topic(topic), Access::new())?;
-    // Java's producers give each message its own UNIQ_KEY, and keep it if they send again.
-    // Go's batches share one: use `Message::origin_id` for those.
-    let id = |message: &Message| message.origin_id_from("UNIQ_KEY");
+    // An entry that its producer resends applies once if it has the property `entry_id`.
+    // RocketMQ's own `UNIQ_KEY` would not do: different entries can share it.
+    let id = |message: &Message| message.origin_id_from("entry_id");
     let pool = connect(database_url)?;
     let consumer = consume(source, dead, move |batch| ids::store(batch, &pool, id))?;
     let stopper = consumer.stopper();

@@ -6,12 +6,14 @@ use std::time::Duration;
 
 use crate::client::{Client, parse_name_servers};
 use crate::filter::Filter;
+use crate::key::KeyRules;
 use crate::wire::properties::is_plain;
 use crate::{Access, Allocation, Error, KeyFrom, Unreadable};
 
 /// The longest topic name that brokers accept. `GROUP_MAX` is the limit for groups.
 pub(crate) const TOPIC_MAX: usize = 127;
 pub(crate) const GROUP_MAX: usize = 120;
+pub(crate) const RETRY_PREFIX: &str = "%RETRY%";
 
 /// The configuration of a consumer group member.
 ///
@@ -37,8 +39,7 @@ pub struct Config {
     pub(crate) subscriptions: Vec<(String, Filter)>,
     pub(crate) retries: bool,
     pub(crate) allocation: Allocation,
-    /// The key rule. `None` unless the user has chosen one.
-    pub(crate) key: Option<KeyFrom>,
+    pub(crate) keys: KeyRules,
     pub(crate) unreadable: Unreadable,
     pub(crate) client_id: Option<String>,
     pub(crate) pull_messages: usize,
@@ -84,7 +85,7 @@ impl Config {
             subscriptions: Vec::new(),
             retries: true,
             allocation: Allocation::default(),
-            key: None,
+            keys: KeyRules::default(),
             unreadable: Unreadable::default(),
             client_id: None,
             pull_messages: 1_024,
@@ -112,22 +113,22 @@ impl Config {
     }
 
     /// Subscribes to all messages of a topic (`"*"` or `""`), or to those with one of these tags
-    /// (`"a || b"`). An expression that looks like SQL is rejected: see
-    /// [`subscribe_sql`](Self::subscribe_sql) and [`subscribe_tags`](Self::subscribe_tags).
+    /// (`"a || b"`). A tag may contain letters, digits and any of `-_.:/`. For anything else, use
+    /// [`subscribe_tags`](Self::subscribe_tags) or [`subscribe_sql`](Self::subscribe_sql).
     ///
     /// Tags are case-sensitive, and the group commits past the messages that do not match. The log
-    /// warns about a tag that contains `|` or `,`, and about a filter that skips 1,000 messages
-    /// before its first match.
+    /// warns about a filter that skips 1,000 messages before its first match.
     ///
     /// All members of a group must have the same subscriptions. A mismatch is a health problem, but
-    /// the members stay ready, so that a deploy can change them.
+    /// the members stay ready, so that a deploy can change them. A member pauses a topic while a
+    /// newer member's filter may select messages that its own would skip.
     #[must_use]
     pub fn subscribe(mut self, topic: impl Into<String>, expression: impl Into<String>) -> Self {
         self.subscriptions.push((topic.into(), Filter::Expression(expression.into())));
         self
     }
 
-    /// Subscribes to the messages with one of these tags, which may look like SQL (`"v=2"`).
+    /// Subscribes to the messages with one of these tags, which may contain any character (`"v=2"`).
     #[must_use]
     pub fn subscribe_tags<S: Into<String>>(
         mut self,
@@ -167,12 +168,18 @@ impl Config {
         self
     }
 
-    /// Where the key of a message comes from. Default: [`KeyFrom::ShardingKeyOrKeys`].
-    ///
-    /// Unless this is set, the consumer warns if `KEYS` almost never repeats.
+    /// Where the key of a message comes from. Default: [`KeyFrom::ShardingKey`].
     #[must_use]
     pub fn key(mut self, key: KeyFrom) -> Self {
-        self.key = Some(key);
+        self.keys.set_default(key);
+        self
+    }
+
+    /// Overrides [`key`](Self::key) for one subscribed topic, and for its messages in the group's
+    /// retry topic.
+    #[must_use]
+    pub fn topic_key(mut self, topic: impl Into<String>, key: KeyFrom) -> Self {
+        self.keys.set(topic.into(), key);
         self
     }
 
@@ -398,12 +405,17 @@ impl Config {
             }
             filter.validate(topic)?;
         }
+        let is_subscribed = |topic: &str| self.subscriptions.iter().any(|(name, _)| name == topic);
+        if let Some((topic, _)) = self.keys.overrides().find(|(topic, _)| !is_subscribed(topic)) {
+            let error = format!("topic_key: topic {topic:?} is not subscribed");
+            return Err(Error::configuration(error));
+        }
         if self.traces {
             check_name("message_trace: topic", &self.trace_topic, TOPIC_MAX)?;
         }
         if let Some(StateTopic { name, .. }) = &self.state_topic {
             check_name("state_topic", name, TOPIC_MAX)?;
-            if *name == self.retry_topic() || self.subscriptions.iter().any(|it| it.0 == *name) {
+            if *name == self.retry_topic() || is_subscribed(name) {
                 return Err(Error::configuration(format!(
                     "state_topic {name:?}: it must not be a consumed topic"
                 )));
@@ -431,7 +443,7 @@ impl Config {
 
 /// Returns the name of the group's retry topic, which receives messages to retry or to dead-letter.
 pub(crate) fn retry_topic(group: &str) -> String {
-    format!("%RETRY%{group}")
+    format!("{RETRY_PREFIX}{group}")
 }
 
 pub(crate) fn check_name(what: &str, name: &str, longest: usize) -> Result<(), Error> {
@@ -458,102 +470,4 @@ fn within<T: PartialOrd + std::fmt::Debug>(
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn config() -> Config {
-        Config::new(["127.0.0.1:9876"], "g").subscribe("t", "*")
-    }
-
-    fn rejected(config: Config) -> String {
-        config.validate().unwrap_err().to_string()
-    }
-
-    #[test]
-    fn what_cannot_work_is_rejected_by_name() {
-        assert_eq!(config().validate(), Ok(()));
-        let servers = |list: &[&str]| Config::new(list.to_vec(), "g").subscribe("t", "*");
-        assert_eq!(rejected(servers(&[])), "no name server: at least one host:port is needed");
-        for bad in ["host", ":1", "host:0", "host:65536", "host:x"] {
-            assert!(rejected(servers(&[bad])).starts_with(&format!("name server {bad:?}")));
-        }
-        let allowed = "letters, digits or any of % | - _ are allowed";
-        let group = Config::new(["h:1"], "a b").subscribe("t", "*");
-        assert_eq!(rejected(group), format!("group \"a b\": 1 to 120 {allowed}"));
-        assert_eq!(
-            rejected(config().subscribe("", "*")),
-            format!("topic \"\": 1 to 127 {allowed}")
-        );
-        assert_eq!(
-            rejected(config().subscribe("t", "a")),
-            "subscribe: topic \"t\" is listed twice"
-        );
-        assert_eq!(
-            rejected(config().subscribe("u", " || ")),
-            "subscribe: \" || \" for topic \"u\" is neither \"*\" nor tags as in \"a || b\""
-        );
-        assert_eq!(
-            rejected(config().state_topic("")),
-            format!("state_topic \"\": 1 to 127 {allowed}")
-        );
-        assert_eq!(
-            rejected(config().state_topic("t")),
-            "state_topic \"t\": it must not be a consumed topic"
-        );
-        assert_eq!(
-            rejected(config().client_id("")),
-            "client_id: empty, or with control characters"
-        );
-    }
-
-    #[test]
-    fn numbers_outside_their_range_are_rejected_with_it() {
-        assert_eq!(
-            rejected(config().pull_messages(0)),
-            "pull_messages: 0 is not within 1 to 32767"
-        );
-        assert_eq!(rejected(config().pull_bytes(1)), "pull_bytes: 1 is not within 1024 to 8388608");
-        let zero = Duration::ZERO;
-        assert_eq!(rejected(config().hold(zero)), "hold: 0ns is not within 100ms to 60s");
-        assert_eq!(
-            rejected(config().call_timeout(zero)),
-            "call_timeout: 0ns is not within 50ms to 60s"
-        );
-        assert_eq!(
-            rejected(config().heartbeat_every(Duration::from_secs(61))),
-            "heartbeat_every: 61s is not within 50ms to 60s"
-        );
-        assert!(rejected(config().check_every(zero)).starts_with("check_every: "));
-        assert!(rejected(config().rebalance_every(zero)).starts_with("rebalance_every: "));
-        assert!(rejected(config().route_every(zero)).starts_with("route_every: "));
-        assert!(rejected(config().lock_lease(zero)).starts_with("lock_lease: "));
-    }
-
-    #[test]
-    fn options_by_name() {
-        let set = config()
-            .set("namesrvAddr", "a:1; b:2")
-            .and_then(|config| config.set("consumerGroup", "h"))
-            .and_then(|config| config.set("pullBatchSize", "7"))
-            .and_then(|config| config.set("heartbeatBrokerInterval", "1000"))
-            .and_then(|config| config.set("useTLS", "false"))
-            .unwrap();
-        assert_eq!(set.name_servers, ["a:1", "b:2"]);
-        assert_eq!((&set.group[..], set.pull_messages), ("h", 7));
-        assert_eq!(set.heartbeat_every, Duration::from_secs(1));
-        let error = |name, value| config().set(name, value).unwrap_err().to_string();
-        assert_eq!(
-            error("tls.client.keyPath", "k"),
-            "option tls.client.keyPath: TLS is set up by Config::access, with the feature `tls`"
-        );
-        let keys = config().set("accessKey", "a").and_then(|config| config.set("secretKey", "s"));
-        assert!(keys.unwrap().access.validate().is_ok());
-        assert_eq!(
-            error("pullBatchSize", "-1"),
-            "option pullBatchSize: \"-1\" is not a non-negative integer"
-        );
-        assert!(
-            error("pullBatchSzie", "1").starts_with("option pullBatchSzie is not known; known")
-        );
-    }
-}
+mod tests;

@@ -8,15 +8,16 @@ use keylane_source::origin::{FIRST_PLACE, first_place};
 use keylane_source::{Ack, DeadLetter, DeadLetterSink, Message};
 
 use crate::client::Client;
-use crate::config::check_name;
+use crate::config::{RETRY_PREFIX, check_name};
 use crate::source::fetch::decode::{FLAG, MESSAGE_ID};
 use crate::wire::properties::{
     DELAY, DLQ_ORIGIN_ID, DLQ_ORIGIN_TOPIC, MAX_RECONSUME_TIMES, ORIGIN_ID, RECONSUME_TIME,
     RETRY_TOPIC, TRANSACTION_PREPARED, TRANSFER, UNIQUE_ID, is_plain,
 };
-use crate::{Access, Error, Outgoing};
+use crate::{Access, Config, Error, Outgoing};
 use writer::{Destination, Pending, WAITING_MAX, Writer};
 
+mod undurable;
 mod writer;
 
 /// The property that says why a message was dead-lettered.
@@ -28,14 +29,14 @@ const EMPTY_BODY: &str = "keylane.empty_body";
 const REASON_MAX: usize = 1024;
 
 /// Stores dead letters in the group's dead-letter topic, `%DLQ%group`, or in an
-/// [ordinary topic](Self::to_topic).
+/// [ordinary topic](Config::dead_letters_in). Create it with [`Config::dead_letters`].
 ///
 /// As in Java's orderly consumer, a letter is sent to the group's retry topic with its retries
 /// exhausted, and the broker moves it to the dead-letter topic, which it creates if necessary. The
 /// letter goes to the message's own broker, or to another broker of the topic if that fails. Each
-/// letter is acknowledged once it is stored. Any letters that have queued up meanwhile are then
-/// sent as one batch, directly to the dead-letter topic. If the broker refuses the batch, the
-/// letters are sent one by one.
+/// letter is acknowledged once it is stored as durably as the broker's configuration requires. Any
+/// letters that have queued up meanwhile are then sent as one batch, directly to the dead-letter
+/// topic. If the broker refuses the batch, the letters are sent one by one.
 ///
 /// All properties are kept. `RETRY_TOPIC` and `DLQ_ORIGIN_TOPIC` name the topic,
 /// `ORIGIN_MESSAGE_ID` and `DLQ_ORIGIN_MESSAGE_ID` the message, and `keylane.reason` the reason.
@@ -44,9 +45,11 @@ const REASON_MAX: usize = 1024;
 /// body, so it is replaced by one zero byte and marked with the property `keylane.empty_body`.
 ///
 /// ```no_run
-/// use keylane_rocketmq::RocketMqDeadLetters;
+/// use keylane_rocketmq::{Config, RocketMqSource};
 ///
-/// let sink = RocketMqDeadLetters::new(["127.0.0.1:9876"], "billing")?;
+/// let config = Config::new(["127.0.0.1:9876"], "billing").subscribe("orders", "*");
+/// let sink = config.dead_letters()?;
+/// let source = RocketMqSource::new(config)?;
 /// # Ok::<(), keylane_rocketmq::Error>(())
 /// ```
 #[doc(alias("dlq"))]
@@ -56,9 +59,30 @@ pub struct RocketMqDeadLetters {
     writer: Option<(Sender<Pending>, JoinHandle<()>)>,
 }
 
+impl Config {
+    /// Creates a sink for the group's dead-letter topic, with this configuration's name servers,
+    /// credentials and TLS.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`RocketMqDeadLetters::with_access`].
+    pub fn dead_letters(&self) -> Result<RocketMqDeadLetters, Error> {
+        RocketMqDeadLetters::with_access(&self.name_servers, &self.group, self.access.clone())
+    }
+
+    /// Like [`dead_letters`](Self::dead_letters), for an ordinary topic, which must exist.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`RocketMqDeadLetters::to_topic`].
+    pub fn dead_letters_in(&self, topic: impl Into<String>) -> Result<RocketMqDeadLetters, Error> {
+        RocketMqDeadLetters::to_topic(&self.name_servers, topic, self.access.clone())
+    }
+}
+
 impl RocketMqDeadLetters {
-    /// Creates a sink for the dead letters of this group. It connects when the first letter is
-    /// sent.
+    /// Creates a sink for the dead letters of this group, without credentials and TLS. It connects
+    /// when the first letter is sent.
     ///
     /// # Errors
     ///
@@ -111,7 +135,7 @@ impl RocketMqDeadLetters {
     ) -> Result<Self, Error> {
         let topic = topic.into();
         check_name("dead-letter topic", &topic, crate::config::TOPIC_MAX)?;
-        if topic.starts_with("%RETRY%") {
+        if topic.starts_with(RETRY_PREFIX) {
             return Err(Error::configuration(format!(
                 "dead-letter topic {topic:?}: a retry topic would redeliver the letters"
             )));
@@ -120,7 +144,7 @@ impl RocketMqDeadLetters {
     }
 
     fn start(client: Client, destination: Destination) -> Result<Self, Error> {
-        let writer = Writer::new(client, destination);
+        let mut writer = Writer::new(client, destination);
         let (sender, letters) = crossbeam_channel::bounded(WAITING_MAX);
         let thread = thread::Builder::new().name("keylane-rocketmq-letters".to_owned());
         let thread = thread.spawn(move || writer.run(&letters));

@@ -6,6 +6,9 @@ use crate::Error;
 use crate::wire::body::{SubscriptionData, java_hash};
 
 const SQL: &str = "SQL92";
+/// What a plain tag may contain besides letters and digits. Other characters suggest a list, a
+/// pattern or SQL, which as a tag would match nothing, so the group would commit past every message.
+const TAG_PUNCTUATION: &str = "-_.:/";
 
 /// A filter as the user wrote it.
 #[derive(Debug, Clone)]
@@ -21,32 +24,11 @@ impl Filter {
         let is_one_tag = |tag: &String| tags(tag).eq([&tag[..]]);
         Err(Error::configuration(match self {
             Self::Expression(text) if text.is_empty() || text.trim() == "*" => return Ok(()),
-            Self::Expression(text) if tags(text).next().is_none() => format!(
-                "subscribe: {text:?} for topic {topic:?} is neither \"*\" nor tags as in \"a || b\""
+            Self::Expression(text) if !is_plain_list(text) => format!(
+                "subscribe: {text:?} for topic {topic:?} is neither \"*\" nor plain tags as in \
+                 \"a || b\"; use subscribe_sql for SQL92, and subscribe_tags for a tag with other \
+                 characters than letters, digits and {TAG_PUNCTUATION}"
             ),
-            Self::Expression(text)
-                if tags(text).any(|tag| looks_like_sql(tag) && !is_label(tag)) =>
-            {
-                format!(
-                    "subscribe: {text:?} for topic {topic:?} looks like SQL92; use \
-                 Config::subscribe_sql, or Config::subscribe_tags if it is a tag"
-                )
-            }
-            Self::Expression(text) if tags(text).any(looks_like_sql) => {
-                log::warn!(
-                    "subscribe: {text:?} for topic {topic:?} is matched as a tag; if it is SQL92, \
-                     use Config::subscribe_sql, or every message is skipped"
-                );
-                return Ok(());
-            }
-            Self::Expression(text) if tags(text).any(|tag| tag.contains(['|', ','])) => {
-                log::warn!(
-                    "subscribe: {text:?} for topic {topic:?} has a tag that contains \"|\" or \",\"; \
-                     separate tags with \"||\", or their messages are skipped. If it is one tag, \
-                     use Config::subscribe_tags"
-                );
-                return Ok(());
-            }
             Self::Tags(list) if list.is_empty() || !list.iter().all(is_one_tag) => format!(
                 "subscribe_tags: {list:?} for topic {topic:?}: at least one tag is required, and \
                  none may be empty or \"*\", contain \"||\", or start or end with a space"
@@ -94,6 +76,16 @@ impl SubscriptionData {
         self.expression_type == SQL
     }
 
+    /// Returns whether this filter is known to select every message that `other` selects.
+    pub(crate) fn covers(&self, other: &Self) -> bool {
+        if self.is_sql() {
+            return self.has_filter_of(other);
+        }
+        let own: BTreeSet<_> = tags(&self.sub_string).collect();
+        let theirs: BTreeSet<_> = tags(&other.sub_string).collect();
+        own.is_empty() || (!other.is_sql() && !theirs.is_empty() && theirs.is_subset(&own))
+    }
+
     /// Compares filters, ignoring spacing and the order of tags.
     pub(crate) fn has_filter_of(&self, other: &Self) -> bool {
         let (own, theirs) = (&self.sub_string, &other.sub_string);
@@ -118,33 +110,10 @@ fn without_spacing(sql: &str) -> impl Iterator<Item = char> {
     })
 }
 
-/// Whether a tag has the form `v=2`, which is valid SQL but also a plausible tag.
-fn is_label(tag: &str) -> bool {
-    !tag.contains(|c: char| c.is_whitespace() || "<>!'\"()".contains(c))
-}
-
-/// Whether a tag has the shape of a SQL92 predicate. Treated as a tag, such a predicate would match
-/// nothing, and the group would commit past every message.
-fn looks_like_sql(tag: &str) -> bool {
-    let tag = tag.to_ascii_uppercase().replace("->", "_").replace("=>", "_");
-    let is_literal = |text: &str| {
-        let word = text.trim_start().split([' ', ')']).next().unwrap_or_default();
-        word.starts_with(['\'', '"'])
-            || matches!(word, "TRUE" | "FALSE")
-            || word.trim_end_matches('L').parse::<f64>().is_ok()
-    };
-    let compares = |operand: &str| operand.starts_with(char::is_whitespace) || is_literal(operand);
-    let spaced = tag.replace('(', " ( ").replace(')', " ) ");
-    let words: Vec<&str> = spaced.split_whitespace().collect();
-    tag.split(['<', '>', '=']).skip(1).any(compares)
-        || words.windows(3).any(|words| match *words {
-            [_, "IS", "NULL"] | ["IS", "NOT", "NULL"] => true,
-            ["IN", "(", operand] | [_, "BETWEEN", operand] => is_literal(operand),
-            [_, "CONTAINS" | "STARTSWITH" | "ENDSWITH" | "LIKE", operand] => {
-                operand.starts_with('\'')
-            }
-            _ => false,
-        })
+fn is_plain_list(expression: &str) -> bool {
+    let is_allowed = |c: char| c.is_alphanumeric() || TAG_PUNCTUATION.contains(c);
+    tags(expression).next().is_some()
+        && expression.split("||").all(|tag| tag.trim().chars().all(is_allowed))
 }
 
 #[cfg(test)]
@@ -170,9 +139,20 @@ mod tests {
     }
 
     #[test]
+    fn a_filter_covers_only_what_it_is_known_to_select() {
+        let tags = |text: &str| Filter::Expression(text.into()).subscription("t", 7);
+        let sql = |text: &str| Filter::Sql(text.into()).subscription("t", 7);
+        let filters = [tags("*"), tags("a || b"), tags("a"), tags("c"), sql("a"), sql("n > 1")];
+        let covered = |own: &SubscriptionData| {
+            Vec::from_iter((0..filters.len()).filter(|index| own.covers(&filters[*index])))
+        };
+        let expected: [&[usize]; 6] = [&[0, 1, 2, 3, 4, 5], &[1, 2], &[2], &[3], &[4], &[5]];
+        assert_eq!(filters.each_ref().map(covered), expected);
+    }
+
+    #[test]
     fn literal_tags_may_look_like_sql() {
         let tags = |list: &[&str]| Filter::Tags(list.iter().map(|&tag| tag.into()).collect());
-        assert_eq!(Filter::Expression("v=2 || b".to_owned()).validate("t"), Ok(()));
         assert_eq!(tags(&["v=2", "b"]).validate("t"), Ok(()));
         assert_eq!(tags(&["v=2", "b"]).subscription("t", 7).tags_set, ["v=2", "b"]);
         for bad in [&[][..], &[""], &["*"], &["a||b"], &[" a"]] {

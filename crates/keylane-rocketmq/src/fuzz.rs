@@ -6,6 +6,7 @@ use std::collections::HashSet;
 use bytes::Bytes;
 use keylane_source::{Position, QueueId};
 
+use crate::key::KeyRules;
 use crate::source::fetch::decode::{Decoder, Gaps, Pulled};
 use crate::wire::body::{Connections, Locked, Members, RouteData, from_json};
 use crate::wire::{Frame, message};
@@ -44,8 +45,10 @@ pub fn pull(bytes: &[u8]) {
             .collect(),
         body: Bytes::copy_from_slice(body),
     };
-    let (key, unreadable) = (KeyFrom::FirstKey, Unreadable::AsStored);
-    let decoder = Decoder { key, tags: HashSet::new(), has_sql: false, unreadable };
+    let mut keys = KeyRules::default();
+    keys.set_default(KeyFrom::FirstKey);
+    let unreadable = Unreadable::AsStored;
+    let decoder = Decoder { keys, tags: HashSet::new(), has_sql: false, unreadable };
     let queue = QueueId::on_broker("t", "a", 0);
     let asked = Position::from(keylane_source::Offset::ZERO);
     let Ok(Pulled::Found(found)) = decoder.read(&frame, queue, asked, Gaps::Accept, 1 << 20) else {

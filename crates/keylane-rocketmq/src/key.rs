@@ -1,9 +1,16 @@
-//! Selects the property that serves as a message's key.
+//! Selects the property that serves as a message's key, and the lane in which it is ordered.
 
-use bytes::Bytes;
-use keylane_source::{Message, QueueId};
+use keylane_source::Message;
 
 use crate::wire::properties::{GO_SHARDING_KEY, KEYS, LITE_TOPIC, SHARDING_KEY};
+pub(crate) use order::QueueOrder;
+pub(crate) use rules::KeyRules;
+
+mod order;
+mod rules;
+
+/// The properties by which a producer has selected the queue, in order of precedence.
+const SHARDING_PROPERTIES: [&str; 3] = [SHARDING_KEY, GO_SHARDING_KEY, LITE_TOPIC];
 
 /// Where a message's key comes from.
 ///
@@ -12,12 +19,16 @@ use crate::wire::properties::{GO_SHARDING_KEY, KEYS, LITE_TOPIC, SHARDING_KEY};
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum KeyFrom {
-    /// The sharding key if present: `__SHARDINGKEY` (version 5's message group), or the Go client's
-    /// `SHARDING_KEY`. Else the message's lite topic (`__LITE_TOPIC`), else the whole of `KEYS`.
+    /// The sharding key: `__SHARDINGKEY` (version 5's message group), the Go client's
+    /// `SHARDING_KEY`, or else the message's lite topic (`__LITE_TOPIC`).
     ///
-    /// Java's `MessageQueueSelector` sets no sharding key. If `KEYS` is unique per message, no
-    /// order is kept: use [`ShardingKeyOrQueue`](Self::ShardingKeyOrQueue).
+    /// Messages without one keep their queue's order, as with Java's orderly listener. That
+    /// includes those of Java's `MessageQueueSelector`. Their [key](Message::key) is `KEYS`, which
+    /// does not affect their order.
     #[default]
+    ShardingKey,
+    /// The [sharding key](Self::ShardingKey) if present, else the whole of `KEYS`, which must then
+    /// identify the ordered entity.
     ShardingKeyOrKeys,
     /// The whole of `KEYS`, including spaces.
     Keys,
@@ -25,10 +36,8 @@ pub enum KeyFrom {
     FirstKey,
     /// The property of this name.
     Property(String),
-    /// The sharding key if present, else the queue's name, so that messages without a sharding key
-    /// keep their queue's order, as with Java's orderly listener. `KEYS` is ignored.
-    ///
-    /// A message with a sharding key is not ordered relative to one without.
+    /// The sharding key if present, else the queue's name. `KEYS` and lite topics are ignored.
+    /// Otherwise the order is that of [`ShardingKey`](Self::ShardingKey).
     ShardingKeyOrQueue,
 }
 
@@ -42,7 +51,9 @@ impl KeyFrom {
     fn rank(&self, name: &[u8]) -> Option<usize> {
         let among = |names: &[&str]| names.iter().position(|known| known.as_bytes() == name);
         match self {
-            Self::ShardingKeyOrKeys => among(&[SHARDING_KEY, GO_SHARDING_KEY, LITE_TOPIC, KEYS]),
+            Self::ShardingKey | Self::ShardingKeyOrKeys => {
+                among(&[SHARDING_KEY, GO_SHARDING_KEY, LITE_TOPIC, KEYS])
+            }
             Self::Keys | Self::FirstKey => among(&[KEYS]),
             Self::Property(property) => among(&[property]),
             Self::ShardingKeyOrQueue => among(&[SHARDING_KEY, GO_SHARDING_KEY]),
@@ -55,7 +66,7 @@ impl KeyFrom {
         let get = |name| message.headers().get(name).flatten();
         let is_from_go = || get(GO_SHARDING_KEY).is_some() && get(SHARDING_KEY).is_none();
         match self {
-            Self::ShardingKeyOrKeys => {
+            Self::ShardingKey | Self::ShardingKeyOrKeys => {
                 is_from_go() && message.key() != get(LITE_TOPIC).or_else(|| get(KEYS))
             }
             Self::ShardingKeyOrQueue => is_from_go(),
@@ -63,11 +74,24 @@ impl KeyFrom {
         }
     }
 
-    /// Returns the key to use for this queue's messages that lack the key property. Returns `None`
-    /// if this rule has no fallback key.
-    pub(crate) fn fallback(&self, queue: QueueId) -> Option<Bytes> {
-        (*self == Self::ShardingKeyOrQueue).then(|| queue.to_string().into())
+    /// Returns the name under which state topics store this rule. If a change to the rule can give a
+    /// message a different key, the name must change too.
+    fn name(&self) -> String {
+        match self {
+            // These differ only in their order, which the engine records itself.
+            Self::ShardingKey | Self::ShardingKeyOrKeys => "sharding_key_or_keys".to_owned(),
+            Self::ShardingKeyOrQueue => "sharding_key_or_queue".to_owned(),
+            Self::Keys => "keys".to_owned(),
+            Self::FirstKey => "first_key".to_owned(),
+            Self::Property(name) => format!("property {name}"),
+        }
     }
+}
+
+pub(crate) fn has_sharding_key(message: &Message) -> bool {
+    let is_sharding =
+        |name: &[u8]| SHARDING_PROPERTIES.iter().any(|known| known.as_bytes() == name);
+    message.key().is_some() && message.headers().iter().any(|(name, _)| is_sharding(name))
 }
 
 /// Selects a message's key while its properties are decoded, so that they are scanned only once.
@@ -99,6 +123,8 @@ impl<'a> Selection<'_, 'a> {
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
+
     use super::*;
 
     fn select(from: &KeyFrom, properties: &[(&'static str, &'static str)]) -> Option<Bytes> {

@@ -17,7 +17,7 @@
 //!
 //! ```no_run
 //! use keylane::{BoxError, Consumer, Message, listen};
-//! use keylane_rocketmq::{Config, KeyFrom, RocketMqSource};
+//! use keylane_rocketmq::{Config, RocketMqSource};
 //!
 //! fn bill(order: &Message) -> Result<(), BoxError> {
 //!     println!("{order:?}"); // Your blocking work. An error is logged and retried.
@@ -28,7 +28,6 @@
 //!     env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
 //!     let config = Config::new(["localhost:9876"], "billing")
 //!         .subscribe("orders", "*")
-//!         .key(KeyFrom::ShardingKeyOrQueue) // Without a sharding key, order is kept per queue.
 //!         .state_topic("billing-state"); // Stores what is finished, so a deploy repeats nothing.
 //!     let source = RocketMqSource::new(config)?;
 //!     let consumer = Consumer::builder(source).shards(64).start(listen::handler(bill))?;

@@ -34,6 +34,7 @@ use keylane_source::{FetchLimits, QueueId, SourceError, SourceEvent};
 
 use crate::channel::receive;
 use crate::client::{Client, now_ms};
+use crate::key::QueueOrder;
 use crate::trace::{Trace, TraceCounters};
 use crate::{Config, Error};
 use fetch::Fetcher;
@@ -85,7 +86,8 @@ pub struct RocketMqSource {
     member: Box<Member>,
     /// Stores commit metadata in the state topic, if one is configured. Created by the first poll.
     handover: Option<Box<Handover>>,
-    queue_keys: Option<QueueKeyWatch>,
+    order: Option<Arc<QueueOrder>>,
+    queue_keys: QueueKeyWatch,
     filters: FilterWatch,
 }
 
@@ -135,7 +137,8 @@ impl RocketMqSource {
     /// The configuration is invalid; the error names the option.
     pub fn new(config: Config) -> Result<Self, Error> {
         config.validate()?;
-        let queue_keys = QueueKeyWatch::new(config.key.as_ref());
+        let queue_keys = QueueKeyWatch::new(&config);
+        let order = QueueOrder::new(&config.keys);
         let filters = FilterWatch::new(&config);
         let (outbox, inbox) = unbounded();
         let handler = RequestHandler { group: config.group.clone(), outbox: outbox.clone() };
@@ -182,7 +185,7 @@ impl RocketMqSource {
             errors: VecDeque::new(),
             closing: false,
         };
-        Ok(Self { member: Box::new(member), handover: None, queue_keys, filters })
+        Ok(Self { member: Box::new(member), handover: None, order, queue_keys, filters })
     }
 
     /// Returns this member's client id.

@@ -10,6 +10,7 @@ use keylane_source::{
 use crate::client::{PRODUCER_GROUP, Transfers, now_ms};
 use crate::dead_letter::copy_for_redrive;
 use crate::filter::Filter;
+use crate::key::KeyRules;
 use crate::source::fetch::decode::{Decoder, Gaps, Pulled};
 use crate::wire::code::response;
 use crate::wire::frame::NO_REMARK;
@@ -44,7 +45,7 @@ impl RocketMqTopics {
     /// Uses this client's connections and credentials.
     pub fn new(client: Client) -> Self {
         let decoder = Decoder {
-            key: KeyFrom::default(),
+            keys: KeyRules::default(),
             tags: HashSet::new(),
             has_sql: false,
             unreadable: Unreadable::Stop,
@@ -72,7 +73,14 @@ impl RocketMqTopics {
     /// Selects the property that is a message's key.
     #[must_use]
     pub fn key_from(mut self, key: KeyFrom) -> Self {
-        self.decoder.key = key;
+        self.decoder.keys.set_default(key);
+        self
+    }
+
+    /// Overrides [`key_from`](Self::key_from) for one topic.
+    #[must_use]
+    pub fn topic_key(mut self, topic: impl Into<String>, key: KeyFrom) -> Self {
+        self.decoder.keys.set(topic.into(), key);
         self
     }
 
@@ -150,6 +158,7 @@ impl RocketMqTopics {
             }
             Pulled::Found(found) => (found.messages, found.position, found.end),
             Pulled::Nothing { position, end } => (Vec::new(), position, end),
+            Pulled::Diverged(_) => unreachable!("the decoder checks no witness"),
             Pulled::OutOfRange { begin, end } => (Vec::new(), begin, EndOffset::At(end)),
             Pulled::Reset { to } => {
                 return Err(Error::unreachable(format!("group {} was reset to {to}", self.group)));
@@ -274,10 +283,7 @@ pub(crate) fn is_empty_group(error: &Error) -> bool {
 }
 
 pub(crate) fn require_durable(queue: QueueId, durability: Durability) -> Result<(), SourceError> {
-    match durability {
-        Durability::AsConfigured => Ok(()),
-        _ => Err(SourceError::retryable(format!("send to {queue}: not durable: {durability:?}"))),
-    }
+    Ok(durability.require().map_err(|error| error.context(format_args!("send to {queue}")))?)
 }
 
 #[cfg(test)]

@@ -53,8 +53,8 @@ impl Message {
     /// empty or 0, returns the usual origin id.
     ///
     /// The header must differ for each event, or a later event is mistaken for a duplicate. For
-    /// RocketMQ's `UNIQ_KEY`, the payload is hashed too. Java's producers give each message its own
-    /// `UNIQ_KEY`, but the messages of a batch from the Go client can share the same value.
+    /// RocketMQ's `UNIQ_KEY`, the payload is hashed too, but prefer an id of your own: a Go client's
+    /// batch can share that value, and Java keeps it when a `Message` object is sent again.
     ///
     /// ```
     /// use keylane_source::{Message, Offset, QueueId};

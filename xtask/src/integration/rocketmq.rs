@@ -21,6 +21,13 @@ const USUAL: Selection = &[
     "outsiders::real_broker",
     "growth::real_broker",
     "resend::real_broker",
+    "keys::real_broker",
+    "filters::real_broker",
+    "deploys::real_broker",
+    "topics::real_broker",
+    "durability::real_broker",
+    "strict::real_broker",
+    "reused_offsets::real_broker",
     COPIES,
     METADATA,
 ];

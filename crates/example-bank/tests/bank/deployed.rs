@@ -59,7 +59,7 @@ impl Deployment {
         for account in (0..ACCOUNTS).map(|number| format!("account-{number}")) {
             let entry = |round, amount: &'static str| {
                 let id = format!("{account}-{round}{amount}");
-                Outgoing::new(amount).sharding_key(&account).property("UNIQ_KEY", id)
+                Outgoing::new(amount).sharding_key(&account).property("entry_id", id)
             };
             let entries =
                 rounds.clone().flat_map(|round| ["+100", "-99"].map(|it| entry(round, it)));
@@ -114,6 +114,28 @@ fn each_entry_applies_once_and_in_order() {
     let dead = client.route(&format!("{}-dead", bank.topic)).unwrap().readable()[0];
     assert_eq!(client.max_offset(dead).unwrap().get(), 2);
     redrive_a_batch(&bank, &client, dead);
+    reuse_a_message_object(&bank, &client);
+}
+
+/// Java keeps the `UNIQ_KEY` of a `Message` object that is sent again, even to another account.
+fn reuse_a_message_object(bank: &Deployment, client: &Client) {
+    let running = bank.run();
+    for (account, unique_key, amount) in [
+        ("flo", "first", "+10"),
+        ("gus", "first", "+10"),
+        ("flo", "second", "+20"),
+        ("flo", "second", "+20"),
+        ("flo", "last", "+1"),
+        ("gus", "very-last", "+1"),
+    ] {
+        let entry = Outgoing::new(amount).sharding_key(account).property("UNIQ_KEY", unique_key);
+        client.send_sharded(&bank.topic, &entry).unwrap();
+    }
+    let both = "FROM accounts WHERE name IN ('flo', 'gus')";
+    let finished = format!("SELECT count(*) {both} AND balance % 10 = 1");
+    until("the last ones are applied", || bank.number(&finished) == 2);
+    running.terminate();
+    assert_eq!(bank.number(&format!("SELECT sum(balance)::bigint {both}")), 62);
 }
 
 /// Five equal deposits of one batch overflow, and are redriven twice once they fit.

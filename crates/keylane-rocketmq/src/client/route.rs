@@ -11,6 +11,8 @@ use crate::wire::body::{RouteData, java_hash};
 pub struct Route {
     readable: Vec<QueueId>,
     writable: Vec<QueueId>,
+    /// The fixed queues of an ordered topic, in the order in which producers number them.
+    ordered: Option<Vec<QueueId>>,
     masters: BTreeMap<String, String>,
 }
 
@@ -43,7 +45,10 @@ impl Route {
             queues.sort();
             queues.dedup();
         }
-        Self { readable, writable, masters }
+        let list = data.order_topic_conf.filter(|list| !list.is_empty());
+        // A malformed list selects no queue, because any guess could move keys.
+        let ordered = list.map(|list| parse_ordered(topic, &list).unwrap_or_default());
+        Self { readable, writable, ordered, masters }
     }
 
     /// Returns the readable queues, sorted by broker and index.
@@ -56,11 +61,18 @@ impl Route {
         &self.writable
     }
 
-    /// The writable queue of a sharding key, as Java's `SelectMessageQueueByHash` selects it for a
-    /// `String`. Keys move when the number of writable queues changes.
+    /// The queue of a sharding key, as Java's `SelectMessageQueueByHash` selects it for a `String`.
+    /// Keys move when the writable queues change, except in an ordered topic
+    /// (`orderMessageEnable`). There, the queue's broker may be down.
     pub fn queue_for(&self, sharding_key: &str) -> Option<QueueId> {
+        let queues = self.ordered().unwrap_or(&self.writable);
         let hash = java_hash(sharding_key).unsigned_abs() as usize;
-        Some(self.writable[hash.checked_rem(self.writable.len())?])
+        Some(queues[hash.checked_rem(queues.len())?])
+    }
+
+    /// Returns the queues among which producers select, if this is an ordered topic.
+    pub(crate) fn ordered(&self) -> Option<&[QueueId]> {
+        self.ordered.as_deref()
     }
 
     /// The brokers with readable queues, each with its master's address if it has one.
@@ -83,6 +95,17 @@ impl Route {
     pub fn masters(&self) -> impl Iterator<Item = (&str, &str)> {
         self.masters.iter().map(|(name, address)| (&name[..], &address[..]))
     }
+}
+
+/// Parses a list such as `a:4;b:4`.
+fn parse_ordered(topic: &str, list: &str) -> Option<Vec<QueueId>> {
+    let mut queues = Vec::new();
+    for entry in list.split_terminator(';') {
+        let (broker, count) = entry.split_once(':')?;
+        let count = count.parse::<u32>().ok()?.min(QUEUES_MAX.unsigned_abs());
+        queues.extend((0..count).map(|index| QueueId::on_broker(topic, broker, index)));
+    }
+    Some(queues)
 }
 
 #[cfg(test)]

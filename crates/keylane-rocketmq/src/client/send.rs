@@ -48,23 +48,45 @@ pub enum Durability {
     ReplicaUnavailable,
 }
 
+impl Durability {
+    /// Fails unless the message is as durable as configured.
+    pub(crate) fn require(self) -> Result<(), Error> {
+        let cause = match self {
+            Self::AsConfigured => return Ok(()),
+            Self::FlushTimedOut => "the master has not flushed it in time",
+            Self::ReplicationTimedOut => "no slave has confirmed it in time",
+            Self::ReplicaUnavailable => "the master is a SYNC_MASTER, and no slave is available",
+        };
+        Err(Error::timeout(format!("stored, but not durably: {cause}")))
+    }
+}
+
+impl Receipt {
+    fn if_durable(self) -> Result<Self, Error> {
+        match self.durability.require() {
+            Ok(()) => Ok(self),
+            Err(error) => Err(error.context(format_args!("send to {}", self.sent.queue))),
+        }
+    }
+}
+
 impl Client {
-    /// Sends a message to a queue. A message that is stored but not flushed or replicated only logs
-    /// a warning; [`send_with_receipt`](Self::send_with_receipt) reports that case.
+    /// Sends a message to a queue.
     ///
     /// # Errors
     ///
     /// The body is empty, which brokers accept only in a batch; a property cannot be encoded; or
-    /// the request fails. After a timeout the message may have been stored.
+    /// the request fails. After a timeout the message may have been stored. It is also a timeout if
+    /// the master has not flushed or replicated the message as its configuration requires.
     pub fn send(&self, queue: QueueId, message: &Outgoing) -> Result<Sent, Error> {
-        Ok(self.send_with_receipt(queue, message)?.sent)
+        Ok(self.send_with_receipt(queue, message)?.if_durable()?.sent)
     }
 
     /// Sends a message to a queue, and reports its [`Durability`].
     ///
     /// # Errors
     ///
-    /// Fails like [`send`](Self::send).
+    /// Fails like [`send`](Self::send), except if the message is stored but not durable.
     pub fn send_with_receipt(&self, queue: QueueId, message: &Outgoing) -> Result<Receipt, Error> {
         check(queue, std::slice::from_ref(message))?;
         if message.body().is_empty() {
@@ -89,7 +111,7 @@ impl Client {
         })?;
         let queue = self.recent_route(topic)?.queue_for(key);
         let unwritable = || Error::unreachable(format!("send to {topic}: no queue is writable"));
-        self.send_with_receipt(queue.ok_or_else(unwritable)?, message)
+        self.send_with_receipt(queue.ok_or_else(unwritable)?, message)?.if_durable()
     }
 
     /// Sends messages to a queue atomically, in this order.
@@ -99,14 +121,14 @@ impl Client {
     /// Fails like [`send`](Self::send), or if the batch exceeds the broker's limit (by default
     /// 4 MiB).
     pub fn send_batch(&self, queue: QueueId, messages: &[Outgoing]) -> Result<Sent, Error> {
-        Ok(self.send_batch_with_receipt(queue, messages)?.sent)
+        Ok(self.send_batch_with_receipt(queue, messages)?.if_durable()?.sent)
     }
 
     /// Sends a batch, and reports its [`Durability`].
     ///
     /// # Errors
     ///
-    /// Fails like [`send_batch`](Self::send_batch).
+    /// Fails like [`send_batch`](Self::send_batch), except if the batch is stored but not durable.
     pub fn send_batch_with_receipt(
         &self,
         queue: QueueId,

@@ -1,4 +1,4 @@
-//! Creates and changes topics.
+//! Creates topics.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -46,36 +46,28 @@ impl Client {
         }
     }
 
-    /// Creates a topic with this many queues on every broker of the cluster, or resizes an existing
-    /// topic. Then waits until the name servers know the topic.
-    ///
-    /// **Changing a topic moves keys between queues, and leaves the messages of removed queues
-    /// undelivered**, so it logs a warning. A program that only needs the topic to exist calls
-    /// [`ensure_topic`](Self::ensure_topic).
+    /// Creates a topic with this many queues on every broker of the cluster, and waits until the
+    /// name servers know it. A topic that already has these queues stays unchanged.
     ///
     /// # Errors
     ///
-    /// A broker or name server refuses or cannot be reached, there is no broker, or the name
-    /// servers did not learn of it within the timeout.
-    ///
-    /// A name server can miss a resize while other topics change. Repeating the call does not help
-    /// then, because a version 5 broker ignores unchanged settings: change the queue count again.
+    /// The topic exists with other queues. A broker or name server refuses or cannot be reached,
+    /// there is no broker, or the name servers did not learn of the topic within the timeout.
     pub fn create_topic(&self, topic: &str, queues: u32) -> Result<Arc<Route>, Error> {
         let cluster = self.cluster()?;
         let masters = masters(&cluster);
-        if let Ok(route) = self.route(topic)
-            && !has_queues(&route, masters.len(), queues)
-        {
-            log::warn!(
-                "rocketmq: create_topic changes the existing topic {topic} from {} readable and {} \
-                 writable queues to {queues} on each broker. Keys move to other queues, and \
-                 messages in removed queues are not delivered; ensure_topic leaves an existing \
-                 topic unchanged",
+        match self.existing_route(topic)? {
+            None => self.create_topic_at(&masters, topic, queues),
+            Some(route) if has_queues(&route, masters.len(), queues) => Ok(route),
+            Some(route) => Err(Error::configuration(format!(
+                "create topic {topic}: it exists with {} readable and {} writable queues, instead \
+                 of {queues} on each of {} brokers. A change would move keys between queues; use \
+                 ensure_topic to accept the topic as it is, or `mqadmin updateTopic` to change it",
                 route.readable().len(),
-                route.writable().len()
-            );
+                route.writable().len(),
+                masters.len()
+            ))),
         }
-        self.create_topic_at(&masters, topic, queues)
     }
 
     pub(crate) fn create_topic_at(

@@ -5,10 +5,13 @@
 //! that dead letter. Brokers refuse a batch for a retry topic, so a group's batch goes directly to
 //! `%DLQ%group`, which the broker has created for that first dead letter.
 
+use std::time::Instant;
+
 use crossbeam_channel::Receiver;
 use keylane_source::{Ack, DeadLetter, QueueId};
 
 use super::outgoing;
+use super::undurable::Undurable;
 use crate::client::{Client, PRODUCER_GROUP, Transfers, now_ms};
 use crate::config::retry_topic;
 use crate::wire::reply;
@@ -89,15 +92,21 @@ pub(super) struct Writer {
     client: Client,
     destination: Destination,
     transfers: Transfers,
+    undurable: Undurable,
 }
 
 impl Writer {
     pub(super) fn new(client: Client, destination: Destination) -> Self {
-        Self { client, destination, transfers: Transfers::default() }
+        Self {
+            client,
+            destination,
+            transfers: Transfers::default(),
+            undurable: Undurable::default(),
+        }
     }
 
     /// Stores dead letters until the channel is closed and empty.
-    pub(super) fn run(&self, letters: &Receiver<Pending>) {
+    pub(super) fn run(&mut self, letters: &Receiver<Pending>) {
         let mut next = None;
         while let Some((first, ack)) = next.take().or_else(|| letters.recv().ok()) {
             let Some(broker) = self.store_one(&first, ack) else { continue };
@@ -124,7 +133,7 @@ impl Writer {
 
     /// Stores and acknowledges one dead letter. Returns the broker that stored it, or `None` on
     /// failure.
-    fn store_one(&self, letter: &DeadLetter, ack: Ack) -> Option<Broker> {
+    fn store_one(&mut self, letter: &DeadLetter, ack: Ack) -> Option<Broker> {
         match self.store(letter) {
             Ok(broker) => {
                 ack.done();
@@ -141,7 +150,7 @@ impl Writer {
 
     /// Returns whether the batch was stored. After a timeout it returns `false`, although the dead
     /// letters may be stored.
-    fn store_batch(&self, (broker, address): &Broker, batch: &[Pending]) -> bool {
+    fn store_batch(&mut self, (broker, address): &Broker, batch: &[Pending]) -> bool {
         let topic = self.destination.topic();
         let place = Place { topic: &topic, broker, queue: Some(0) };
         let messages: Vec<Outgoing> = batch.iter().map(|(letter, _)| outgoing(letter)).collect();
@@ -154,7 +163,7 @@ impl Writer {
             now_ms(),
         )
         .map_err(Error::from)
-        .and_then(|request| self.send(address, &topic, request));
+        .and_then(|request| self.send(broker, address, &topic, request));
         match &sent {
             Ok(()) => {}
             // Do not warn about a denied batch. For a group's dead-letter topic, the permission is
@@ -168,27 +177,36 @@ impl Writer {
         sent.is_ok()
     }
 
-    fn send(&self, address: &str, topic: &str, request: Request) -> Result<(), Error> {
+    fn send(
+        &mut self,
+        broker: &str,
+        address: &str,
+        topic: &str,
+        request: Request,
+    ) -> Result<(), Error> {
+        self.undurable.admit(broker, Instant::now())?;
         let invoke = |request| self.client.invoke(address, request, reply::stored);
-        self.transfers.send(topic, request, invoke).map(drop)
+        let durability = self.transfers.send(topic, request, invoke)?;
+        self.undurable.record(broker, durability, Instant::now());
+        durability.require()
     }
 
     /// Stores a dead letter using the cached route. After a failure, retries once if the route has
     /// changed.
-    fn store(&self, letter: &DeadLetter) -> Result<Broker, Error> {
+    fn store(&mut self, letter: &DeadLetter) -> Result<Broker, Error> {
         let origin = letter.message.queue();
-        let topic = self.destination.routed_by(origin);
+        let topic = self.destination.routed_by(origin).to_owned();
         if self.destination.feeds(origin) {
             return Err(Error::unreachable(format!(
                 "it was read from the dead-letter topic {topic}, and would be consumed again"
             )));
         }
-        let known = self.client.known_route(topic)?;
+        let known = self.client.known_route(&topic)?;
         let failure = match self.store_at(&known, letter) {
             Ok(broker) => return Ok(broker),
             Err(failure) => failure,
         };
-        match self.client.route(topic) {
+        match self.client.route(&topic) {
             Ok(route) if route != known => self.store_at(&route, letter),
             _ => Err(self.explain(failure)),
         }
@@ -209,7 +227,7 @@ impl Writer {
         ))
     }
 
-    fn store_at(&self, route: &Route, letter: &DeadLetter) -> Result<Broker, Error> {
+    fn store_at(&mut self, route: &Route, letter: &DeadLetter) -> Result<Broker, Error> {
         let queue = letter.message.queue();
         let message = outgoing(letter);
         // Exceed the retry limit by one, so that every broker version dead-letters the message.
@@ -217,11 +235,11 @@ impl Writer {
         let tries = Tries { made, max: made - 1 };
         let mut failure = None;
         let (topic, index) = self.destination.entry();
-        let group = self.destination.producer_group();
         for (broker, address) in self.destination.brokers(route, queue) {
             let place = Place { topic: &topic, broker, queue: index };
+            let group = self.destination.producer_group();
             let request = request::send(group, place, &message, Some(tries), now_ms());
-            match self.send(address, &topic, request) {
+            match self.send(broker, address, &topic, request) {
                 Ok(()) => return Ok((broker.to_owned(), address.to_owned())),
                 Err(error) => {
                     log::warn!("dead letter {queue} at {}: {error}", letter.message.offset());

@@ -80,6 +80,8 @@ impl Member {
                 self.handle_claimants(&address, answer, now)
             }
             Incoming::Locked { request, answer } => self.handle_lock(request, answer, now),
+            Incoming::ProbeLocked { request, answer } => self.unlock_probe(request, answer),
+            Incoming::ProbeUnlocked { request, answer } => self.handle_probe(request, answer, now),
             Incoming::Unlocked { queues, answer } => self.handle_unlock(queues, answer, now),
             Incoming::Settled { asked, answer } => self.handle_start(asked, answer, now),
             Incoming::Examined { case, cause } => self.handle_examination(case, cause),
@@ -94,7 +96,7 @@ impl Member {
     }
 
     fn handle_disconnect(&mut self, address: &str, error: Error, now: Instant) {
-        self.clear_windows(|_, master| master.is_none_or(|master| master == address));
+        self.handle_disruption(|_, master| master.is_none_or(|master| master == address));
         self.group.disconnected(address, error, now);
         self.locks.handle_disconnect(address);
         self.offsets.handle_connection_loss();
@@ -117,6 +119,7 @@ impl Member {
                 self.schedule(id);
             }
             Next::Stop(event) => self.out_of_range(event),
+            Next::Diverged(divergence) => self.examine_divergence(id, divergence),
             Next::Trouble(event, at) => {
                 self.events.push_back(event);
                 self.alarms.push(Reverse((at, id)));

@@ -11,6 +11,7 @@
 //! | [`pull`] | the requests that make up one pull |
 //! | [`decode`] | decodes a response, on the thread that read it |
 //! | [`reset_checks`] | detects an offset reset on an idle or paused queue |
+//! | [`witness`] | detects that a queue has reused its offsets |
 //! | [`stalls`] | detects a lagging queue that delivers nothing |
 //! | [`first_offsets`], [`end_offsets`] | keep the bounds of each queue current |
 
@@ -32,6 +33,7 @@ use decode::{Decoder, Pulled};
 use first_offsets::FirstOffsets;
 use stalls::{Lagging, Stalls};
 use window::WindowPull;
+use witness::Witnesses;
 
 pub(super) mod budget;
 pub(crate) mod decode;
@@ -42,6 +44,7 @@ pub(super) mod reader;
 pub(super) mod reset_checks;
 mod stalls;
 pub(super) mod window;
+pub(crate) mod witness;
 
 /// The fetch state that all queues share.
 pub(super) struct Fetcher {
@@ -60,6 +63,7 @@ pub(super) struct Fetcher {
     backlog_pulls: usize,
     stalls: Stalls,
     first_offsets: FirstOffsets,
+    pub(super) witnesses: Witnesses,
     ends_due: Instant,
 }
 
@@ -75,6 +79,7 @@ impl Fetcher {
             backlog_pulls: 0,
             stalls: Stalls::default(),
             first_offsets: FirstOffsets::default(),
+            witnesses: Witnesses::default(),
             ends_due: now + end_offsets::POLL_EVERY,
         }
     }
@@ -285,11 +290,20 @@ impl Member {
         if error.is_some_and(Error::is_unanswered) && self.queues.contains_key(&id) {
             self.offsets.handle_lost_pull(id);
         }
+        if error.is_some_and(|error| error.code() != Some(response::FLOW_CONTROL)) {
+            self.fetcher.witnesses.disrupt(|queue| queue == id, now);
+        }
     }
 
-    /// Discards the pipelined pulls of the queues that a failover may have affected. `is_affected`
-    /// receives each queue and the address of its master.
-    pub(crate) fn clear_windows(&mut self, is_affected: impl Fn(QueueId, Option<&str>) -> bool) {
+    /// Distrusts the offsets of the queues that a failover may have affected: discards their
+    /// pipelined pulls, and has their witnesses checked. `is_affected` receives each queue and the
+    /// address of its master.
+    pub(crate) fn handle_disruption(
+        &mut self,
+        is_affected: impl Fn(QueueId, Option<&str>) -> bool,
+    ) {
+        let is_disrupted = |queue| is_affected(queue, self.group.master_of(queue));
+        self.fetcher.witnesses.disrupt(is_disrupted, Instant::now());
         for (id, queue) in &mut self.queues {
             if is_affected(*id, self.group.master_of(*id)) {
                 queue.clear_window();
@@ -302,7 +316,7 @@ impl Member {
 /// Returns a subscription's topic and the decoder for its messages.
 fn decoder(config: &Config, data: &SubscriptionData) -> (String, Arc<Decoder>) {
     let decoder = Decoder {
-        key: config.key.clone().unwrap_or_default(),
+        keys: config.keys.clone(),
         tags: data.tags_set.iter().cloned().map(Into::into).collect(),
         has_sql: data.is_sql(),
         unreadable: config.unreadable,

@@ -86,6 +86,8 @@ struct Topic {
     was_unknown: bool,
     masters: Masters,
     writable: Writable,
+    /// The problem while producers can write queues that are not readable.
+    unreadable: Option<String>,
     absent: Absent,
     /// Absent brokers whose registration is to be checked.
     to_check: Vec<&'static str>,
@@ -119,6 +121,7 @@ impl Group {
             was_unknown: false,
             masters: Masters::default(),
             writable: Writable::default(),
+            unreadable: None,
             absent: Absent::default(),
             to_check: Vec::new(),
             route_due: Timer::at(now),
@@ -310,6 +313,10 @@ impl Group {
         }
         if topic.route.as_deref() != Some(&route) {
             topic.error = if topic.is_retry || topic.allocated { None } else { masterless(&route) };
+            topic.unreadable = writable::unreadable(name, &route);
+            if let Some(problem) = &topic.unreadable {
+                log::warn!("{problem}");
+            }
             topic.route = Some(Arc::new(route));
             topic.members_due.schedule_by(now);
             self.forget_brokers();
@@ -333,6 +340,11 @@ impl Group {
     /// Returns the error for a broker that is down and has left a topic's route, if there is one.
     pub(crate) fn absent_broker(&self) -> Option<&Error> {
         self.topics.values().find_map(|topic| topic.absent.problem())
+    }
+
+    /// Returns a problem for each topic with queues that only producers can use.
+    pub(crate) fn unreadable_queues(&self) -> impl Iterator<Item = &str> {
+        self.topics.values().filter_map(|topic| topic.unreadable.as_deref())
     }
 
     /// Records whether a proxy responded to the last heartbeat at this address.

@@ -184,7 +184,7 @@ impl Handover {
         requests: Arc<dyn Requests>,
         writer: Writer,
     ) -> Result<Self, SourceError> {
-        let key_rule = KeyRule::new(config.key.clone().unwrap_or_default(), topic.is_of_service);
+        let key_rule = KeyRule::new(config.keys.clone(), topic.is_of_service);
         let holds_back = Arc::clone(&topic.holds_back);
         let keeper =
             Keeper::new(random(), holds_back.load(Ordering::Relaxed)).with_key_rule(key_rule);

@@ -137,6 +137,15 @@ pub(crate) enum Incoming {
         request: LockRequest,
         answer: Result<Vec<MessageQueue>, Error>,
     },
+    ProbeLocked {
+        request: LockRequest,
+        answer: Result<Vec<MessageQueue>, Error>,
+    },
+    /// The queues that a probe has locked and unlocked again.
+    ProbeUnlocked {
+        request: LockRequest,
+        answer: Result<Vec<MessageQueue>, Error>,
+    },
     Unlocked {
         queues: Vec<QueueId>,
         answer: Result<(), Error>,

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use keylane_source::advice::Symptom;
 use keylane_source::{
-    Commit, FetchLimits, MessageTracer, Position, QueueId, QueueLocks, SeekTo, Source, SourceError,
-    SourceEvent, SourceStatus, SourceWaker,
+    Commit, DefaultOrder, FetchLimits, MessageTracer, Position, QueueId, QueueLocks, SeekTo,
+    Source, SourceError, SourceEvent, SourceStatus, SourceWaker,
 };
 
 use super::handover::{FINAL_METADATA_MAX, Handover, METADATA_MAX};
@@ -30,9 +30,7 @@ impl Source for RocketMqSource {
             Some(handover) => handover.poll(&mut self.member, limits, wait, events),
             None => self.member.poll(limits, wait, events),
         };
-        if let Some(watch) = &mut self.queue_keys {
-            watch.observe(&events[before..]);
-        }
+        self.queue_keys.observe(&events[before..], self.order.as_deref());
         self.filters.observe(&events[before..], |queue| self.member.fetcher.first_offset(queue));
         result
     }
@@ -79,6 +77,10 @@ impl Source for RocketMqSource {
         self.member.settle_start(queue, start);
     }
 
+    fn default_order(&self) -> Option<Arc<dyn DefaultOrder>> {
+        Some(self.order.clone()?)
+    }
+
     fn status(&self) -> SourceStatus {
         let problem = self.handover.as_deref().and_then(Handover::problem);
         match (self.member.status(), problem) {
@@ -104,13 +106,13 @@ impl Source for RocketMqSource {
 
     fn advice(&self, symptom: Symptom<'_>) -> Option<&'static str> {
         // The engine asks for a key-related fix only if it orders messages by the source's keys.
-        if let (Symptom::NoKeys, Some(watch)) = (symptom, &self.queue_keys) {
-            watch.mark_keys_used();
+        if matches!(symptom, Symptom::NoKeys) {
+            self.queue_keys.mark_keys_used();
         }
         if matches!(symptom, Symptom::RefusedLock) && self.member.are_queues_kept() {
             return Some("while the state topic's broker is away, members keep their queues");
         }
-        super::advice::advice(&self.member.config, symptom)
+        super::advice::advice(symptom)
     }
 
     fn metadata_option(&self) -> Option<&'static str> {

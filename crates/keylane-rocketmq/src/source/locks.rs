@@ -5,6 +5,7 @@
 //! | [`table`] | which locks are held, and when one may be released |
 //! | [`names`] | the name under which locks are requested, so that another member with the same client id cannot share them |
 //! | [`holds`] | defers a release while another thread writes to the queue's broker |
+//! | [`probes`] | proves that this member's unlock is applied, before it locks that queue again |
 //! | [`requests`] | the requests, and their safety across a failover |
 
 use std::time::{Duration, Instant};
@@ -13,11 +14,13 @@ use keylane_source::{QueueId, QueueLocks};
 
 pub(crate) use holds::UnlockHolds;
 use names::LockNames;
+use probes::RecentUnlocks;
 use requests::LockRequest;
 use table::{LockCalls, LockTable};
 
 mod holds;
 mod names;
+mod probes;
 pub(super) mod requests;
 mod table;
 
@@ -27,6 +30,7 @@ pub(super) struct Locks {
     table: LockTable,
     names: LockNames,
     holds: UnlockHolds,
+    recent_unlocks: RecentUnlocks,
     /// Lock requests that are deferred, because this member has not yet decided which client name
     /// to use for locks at their broker.
     unnamed: Vec<LockRequest>,
@@ -44,6 +48,7 @@ impl Locks {
             table: LockTable::default(),
             names: LockNames::new(configured_id, unique_id),
             holds,
+            recent_unlocks: RecentUnlocks::default(),
             unnamed: Vec::new(),
         }
     }

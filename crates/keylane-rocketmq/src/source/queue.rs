@@ -26,6 +26,7 @@ use super::fetch::budget::Line;
 use super::fetch::decode::{Found, MasterId, Pulled};
 use super::fetch::reader::{PullPlan, Reader};
 use super::fetch::window::PullId;
+use super::fetch::witness::Divergence;
 use crate::Error;
 use crate::wire::Frame;
 use crate::wire::code::response;
@@ -48,7 +49,11 @@ pub(crate) struct Queue {
     phase: Phase,
     /// The generation of the engine's latest lookup request. `None` once its response has arrived.
     look_up: Option<Generation>,
+    /// Whether either of the next two fields is set.
     paused: bool,
+    is_paused_by_engine: bool,
+    /// Whether the group's filter selects more than this member's.
+    is_outdated: bool,
     /// Whether the queue is in the fetcher's list of queues that are ready to deliver.
     pub(crate) is_in_ready_list: bool,
     pub(crate) history: History,
@@ -99,6 +104,8 @@ pub(crate) enum Next {
     At(Instant),
     /// Report this event to the engine, and stop reading until the engine seeks.
     Stop(SourceEvent),
+    /// Find out where to resume, and report that to the engine. Nothing is read until it seeks.
+    Diverged(Divergence),
     /// Report this error to the engine, and retry at this time.
     Trouble(SourceEvent, Instant),
     /// Ignore the response, because its request was superseded.
@@ -115,6 +122,8 @@ impl Queue {
             phase,
             look_up: None,
             paused: false,
+            is_paused_by_engine: false,
+            is_outdated: false,
             is_in_ready_list: false,
             history: History::default(),
             committed: None,
@@ -234,21 +243,33 @@ impl Queue {
     }
 
     pub(crate) fn pause(&mut self, now: Instant) {
-        self.set_paused(true, now);
+        self.is_paused_by_engine = true;
+        self.update_pause(now);
     }
 
     pub(crate) fn resume(&mut self, now: Instant) {
-        self.set_paused(false, now);
+        self.is_paused_by_engine = false;
+        self.update_pause(now);
     }
 
-    fn set_paused(&mut self, is_paused: bool, now: Instant) {
-        self.paused = is_paused;
+    /// Pauses or resumes the queue for its filter, and returns whether that has changed. The result
+    /// of a pull in flight stays in the buffer, so the engine cannot commit what it has skipped.
+    pub(crate) fn set_outdated(&mut self, is_outdated: bool, now: Instant) -> bool {
+        let has_changed = std::mem::replace(&mut self.is_outdated, is_outdated) != is_outdated;
+        if has_changed {
+            self.update_pause(now);
+        }
+        has_changed
+    }
+
+    fn update_pause(&mut self, now: Instant) {
+        self.paused = self.is_paused_by_engine || self.is_outdated;
         if let Phase::Reading(reader) = &mut self.phase {
-            reader.record_pause(is_paused, now);
+            reader.record_pause(self.paused, now);
         }
     }
 
-    /// Returns whether the queue is not pulled because the engine has paused it or has yet to seek.
+    /// Returns whether the queue is not pulled because it is paused or the engine has yet to seek.
     pub(crate) fn is_paused_or_waiting(&self) -> bool {
         match self.phase {
             Phase::Waiting { .. } => true,
@@ -420,7 +441,7 @@ impl Queue {
                 }
                 None
             }
-            Ok(Pulled::Reset { .. }) => None,
+            Ok(Pulled::Reset { .. } | Pulled::Diverged(_)) => None,
             Err(error) => {
                 log::debug!("check for an offset reset of {}: {error}", self.id);
                 None
@@ -460,6 +481,10 @@ impl Queue {
             Ok(Pulled::Reset { to }) => self.moved(generation, to).map_or(Next::Stale, Next::Stop),
             Ok(Pulled::OutOfRange { begin, end }) => {
                 Next::Stop(self.out_of_range(asked, begin, end))
+            }
+            Ok(Pulled::Diverged(divergence)) => {
+                self.phase = Phase::Waiting { moved_to: None };
+                Next::Diverged(divergence)
             }
             Err(error) if error.code() == Some(response::FLOW_CONTROL) => {
                 Next::At(reader.wait_until(now + FLOW_CONTROL))

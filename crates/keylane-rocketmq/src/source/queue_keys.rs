@@ -1,5 +1,4 @@
-//! Logs once per topic when [`KeyFrom::ShardingKeyOrQueue`] limits the topic to one listener call
-//! per queue.
+//! Logs once per topic when the lack of sharding keys limits it to one listener call per queue.
 //!
 //! This is a warning only if several values of `KEYS` recur, because `KEYS` is then probably a better
 //! key. Otherwise it is logged as information.
@@ -10,8 +9,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use keylane_source::{Fetch, Offset, QueueId, SourceEvent};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::KeyFrom;
+use crate::key::{QueueOrder, has_sharding_key};
 use crate::wire::properties::KEYS;
+use crate::{Config, KeyFrom};
 
 /// The number of messages to sample from the start of each topic.
 const SAMPLE_MAX: usize = 10_000;
@@ -20,16 +20,16 @@ const OCCURRENCES_MIN: usize = 3;
 /// The number of recurring values that suggests an entity's id. A constant has only one.
 const RECURRING_MIN: usize = 5;
 
-#[derive(Default)]
 pub(super) struct QueueKeyWatch {
     /// Whether the engine orders by the source's keys: it is key-sharded, and has no `route_by`.
     are_keys_used: AtomicBool,
-    /// The sample of each topic. `None` once the sample has been evaluated.
-    topics: HashMap<&'static str, Option<Sample>>,
+    /// The samples that have not been evaluated, by topic.
+    topics: HashMap<String, Sample>,
 }
 
 #[derive(Default)]
 struct Sample {
+    rule: KeyFrom,
     messages: usize,
     /// The number of messages without a sharding key.
     keyed_by_queue: usize,
@@ -42,8 +42,15 @@ struct Sample {
 }
 
 impl QueueKeyWatch {
-    pub(super) fn new(key: Option<&KeyFrom>) -> Option<Self> {
-        (key == Some(&KeyFrom::ShardingKeyOrQueue)).then(Self::default)
+    pub(super) fn new(config: &Config) -> Self {
+        let mut topics = HashMap::new();
+        for (topic, _) in &config.subscriptions {
+            let rule = config.keys.of(topic).clone();
+            if matches!(rule, KeyFrom::ShardingKey | KeyFrom::ShardingKeyOrQueue) {
+                topics.insert(topic.clone(), Sample { rule, ..Sample::default() });
+            }
+        }
+        Self { are_keys_used: AtomicBool::new(false), topics }
     }
 
     pub(super) fn mark_keys_used(&self) {
@@ -51,24 +58,24 @@ impl QueueKeyWatch {
     }
 
     /// Examines the new events of a poll.
-    pub(super) fn observe(&mut self, events: &[SourceEvent]) {
+    pub(super) fn observe(&mut self, events: &[SourceEvent], order: Option<&QueueOrder>) {
+        if self.topics.is_empty() {
+            return;
+        }
         for event in events {
             if let SourceEvent::Fetched(fetch) = event
-                && let Some(sample) = self
-                    .topics
-                    .entry(fetch.queue.topic())
-                    .or_insert_with(|| Some(Sample::default()))
+                && let Some(sample) = self.topics.get_mut(fetch.queue.topic())
             {
                 sample.add(fetch);
             }
         }
-        if !self.are_keys_used.load(Ordering::Relaxed) {
-            return;
-        }
-        for (topic, sample) in &mut self.topics {
-            if let Some(sample) = sample.take_if(|sample| sample.is_conclusive()) {
-                sample.log(topic);
-            }
+        let is_applied = |rule: &KeyFrom| match rule {
+            KeyFrom::ShardingKey => order.is_some_and(QueueOrder::is_adopted),
+            _ => self.are_keys_used.load(Ordering::Relaxed),
+        };
+        let is_due = |sample: &Sample| sample.is_conclusive() && is_applied(&sample.rule);
+        for (topic, sample) in self.topics.extract_if(|_, sample| is_due(sample)) {
+            sample.log(&topic);
         }
     }
 }
@@ -78,10 +85,14 @@ impl Sample {
         if self.messages == SAMPLE_MAX {
             return;
         }
-        let queue_key = KeyFrom::ShardingKeyOrQueue.fallback(fetch.queue);
+        let queue_name = fetch.queue.to_string();
         for message in fetch.messages.iter().take(SAMPLE_MAX - self.messages) {
             self.messages += 1;
-            if message.key() != queue_key.as_deref() {
+            let has_own_lane = match self.rule {
+                KeyFrom::ShardingKey => has_sharding_key(message),
+                _ => message.key() != Some(queue_name.as_bytes()),
+            };
+            if has_own_lane {
                 continue;
             }
             self.keyed_by_queue += 1;
@@ -125,17 +136,18 @@ impl Sample {
         if !self.is_limited() {
             return;
         }
-        let limit = "most messages have no sharding key, so their key is their queue's name, and each \
-                     queue runs one call at a time";
+        let limit = "most messages have no sharding key, so each queue runs one call at a time";
         if self.has_entities() {
             log::warn!(
-                "{topic}: {limit}. Their KEYS repeat: if KEYS identifies the entity whose messages \
-                 must stay in order, set Config::key to KeyFrom::Keys, which runs keys in parallel"
+                "{topic}: {limit}. Their KEYS repeat. If KEYS identifies the entity whose messages \
+                 must stay in order, run this topic's keys in parallel: set \
+                 Config::topic_key({topic:?}, KeyFrom::Keys), or in a service \
+                 rocketmq.topics.{topic}.key = \"keys\""
             );
         } else {
             log::info!(
                 "{topic}: {limit}. To run keys in parallel, select the entity's id with \
-                 Config::key or route_by"
+                 Config::topic_key or route_by"
             );
         }
     }

@@ -65,10 +65,14 @@ impl Member {
             if self.group.is_joining() {
                 return SourceStatus::Joining;
             }
-            let problem = self.rosters.problem().or(self.fetcher.stall());
-            let problem = problem.map(|text| SourceError::retryable(text.to_owned()));
-            let problem = problem.or_else(|| self.mismatch.clone());
-            return problem.map_or(SourceStatus::Working, SourceStatus::Degraded);
+            let mismatch = self.mismatch.as_ref().map(ToString::to_string);
+            let of_group = self.rosters.problem().into_iter().chain(mismatch.as_deref());
+            let of_queues = self.fetcher.stall().into_iter().chain(self.group.unreadable_queues());
+            let problems: Vec<&str> = of_group.chain(of_queues).collect();
+            if problems.is_empty() {
+                return SourceStatus::Working;
+            }
+            return SourceStatus::Degraded(SourceError::retryable(problems.join("; ")));
         };
         let mut working = self.group.working_brokers().into_keys();
         if self.group.is_joining() || working.all(|broker| self.queue_errors.has_one_at(broker)) {

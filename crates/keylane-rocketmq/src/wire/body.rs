@@ -161,6 +161,9 @@ pub(crate) struct RouteData {
     pub(crate) queue_datas: Vec<QueueData>,
     #[serde(default)]
     pub(crate) broker_datas: Vec<BrokerData>,
+    /// The queues of an ordered topic, as in `a:4;b:4`. It includes the brokers that are down.
+    #[serde(default)]
+    pub(crate) order_topic_conf: Option<String>,
     /// Set for static topics, whose queues move between brokers. They are not supported.
     #[serde(default)]
     pub(crate) topic_queue_mapping_by_broker: Option<serde_json::Value>,

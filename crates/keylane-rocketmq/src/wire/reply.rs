@@ -46,6 +46,13 @@ pub(crate) fn offset(frame: &Frame) -> Result<Position, Failure> {
     Ok(position(frame, "offset")?)
 }
 
+/// Decodes the store time of a queue's first message. Returns `None` if there is none.
+pub(crate) fn store_time(frame: &Frame) -> Result<Option<i64>, Failure> {
+    done(frame)?;
+    let time_ms = frame.number("timestamp")?;
+    Ok((time_ms >= 0).then_some(time_ms))
+}
+
 /// Decodes a group's committed offset. Returns `None` if the group has never committed.
 ///
 /// Some brokers report that as a negative offset instead of a response code.
@@ -126,19 +133,15 @@ pub(crate) struct Sent {
 /// Decodes the response to a send, for callers that do not need the message's location.
 ///
 /// Three codes mean that the message is stored, but not yet as durably as the broker's settings
-/// require. Java's client also treats them as success.
+/// require.
 pub(crate) fn stored(frame: &Frame) -> Result<Durability, Failure> {
-    let durability = match frame.code {
+    Ok(match frame.code {
         response::SUCCESS => Durability::AsConfigured,
         response::FLUSH_DISK_TIMEOUT => Durability::FlushTimedOut,
         response::FLUSH_SLAVE_TIMEOUT => Durability::ReplicationTimedOut,
         response::SLAVE_NOT_AVAILABLE => Durability::ReplicaUnavailable,
         _ => return Err(Failure::refused(frame)),
-    };
-    if durability != Durability::AsConfigured {
-        log::warn!("a message was stored, but not durably: {durability:?}");
-    }
-    Ok(durability)
+    })
 }
 
 pub(crate) fn sent(frame: &Frame) -> Result<Sent, Failure> {

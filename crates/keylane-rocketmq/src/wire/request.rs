@@ -138,6 +138,10 @@ pub(crate) fn search_offset(queue: QueueId, timestamp_ms: i64) -> Request {
         .with("boundaryType", "LOWER")
 }
 
+pub(crate) fn earliest_store_time(queue: QueueId) -> Request {
+    Request::of_queue(code::GET_EARLIEST_MSG_STORETIME, queue)
+}
+
 pub(crate) fn route(topic: &str) -> Request {
     Request::new(code::GET_ROUTEINFO_BY_TOPIC)
         .with("topic", topic)
@@ -164,19 +168,34 @@ pub(crate) fn connections(group: &str) -> Request {
     Request::new(code::GET_CONSUMER_CONNECTION_LIST).with("consumerGroup", group)
 }
 
-pub(crate) fn lock(group: &str, client_id: &str, queues: &[QueueId]) -> Request {
-    lock_batch(code::LOCK_BATCH_MQ, group, client_id, queues)
+/// Where a broker with `lockInStrictMode` applies a lock or an unlock. Other brokers ignore this.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// On all replicas. The response to an unlock then does not wait for any of them.
+    Replicas,
+    /// Only on the master, before its response.
+    Master,
 }
 
-pub(crate) fn unlock(group: &str, client_id: &str, queues: &[QueueId]) -> Request {
-    lock_batch(code::UNLOCK_BATCH_MQ, group, client_id, queues)
+pub(crate) fn lock(group: &str, client_id: &str, queues: &[QueueId], scope: Scope) -> Request {
+    lock_batch(code::LOCK_BATCH_MQ, group, client_id, queues, scope)
 }
 
-fn lock_batch(code: i32, group: &str, client_id: &str, queues: &[QueueId]) -> Request {
+pub(crate) fn unlock(group: &str, client_id: &str, queues: &[QueueId], scope: Scope) -> Request {
+    lock_batch(code::UNLOCK_BATCH_MQ, group, client_id, queues, scope)
+}
+
+fn lock_batch(
+    code: i32,
+    group: &str,
+    client_id: &str,
+    queues: &[QueueId],
+    scope: Scope,
+) -> Request {
     let batch = LockBatch {
         group,
         client_id,
-        only_this_broker: false,
+        only_this_broker: scope == Scope::Master,
         queues: queues.iter().copied().map(MessageQueue::from).collect(),
     };
     let broker = queues.first().and_then(|queue| queue.broker());

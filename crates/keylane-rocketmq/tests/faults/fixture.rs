@@ -90,7 +90,8 @@ impl Fixture for Brokers {
         self.cluster.change(|state| {
             for message in messages {
                 let (queue, key) = (message.queue(), str::from_utf8(message.key().unwrap()));
-                let mut put = Put::new(message.payload().unwrap()).with("KEYS", key.unwrap());
+                let mut put =
+                    Put::new(message.payload().unwrap()).with("__SHARDINGKEY", key.unwrap());
                 put.stored_ms = message.timestamp_ms().unwrap();
                 let broker = state.brokers.get_mut(queue.broker().unwrap()).unwrap();
                 broker.topics.get_mut(TOPIC).unwrap()[queue.index() as usize].put(put);

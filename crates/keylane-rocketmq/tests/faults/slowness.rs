@@ -133,7 +133,7 @@ impl Run {
         self.cluster.change(|state| {
             let logs = state.brokers.get_mut("a").unwrap().topics.get_mut("t").unwrap();
             for (index, log) in logs.iter_mut().enumerate() {
-                log.put(Put::new("x").with("KEYS", &index.to_string()));
+                log.put(Put::new("x").with("__SHARDINGKEY", &index.to_string()));
             }
         });
         self.until("every queue is consumed", || {

@@ -18,41 +18,28 @@ fn start(config: Config) -> Consumer {
 }
 
 #[test]
-fn unique_and_missing_keys_are_reported_once_unless_they_were_chosen() {
+fn missing_keys_are_reported_only_if_a_property_was_chosen() {
     logs::capture();
-    let by_queue = || Some(KeyFrom::ShardingKeyOrQueue);
-    // Each case: topic, property, (messages, distinct keys), key rule, (warnings, problems).
+    // Each case: topic, the property with a unique value, key rule, warnings and problems.
     let cases = [
-        ("keys-unique", "KEYS", (600, 600), None, (1, 1)),
-        ("keys-repeated", "KEYS", (600, 200), None, (0, 0)),
-        ("keys-sharded", "__SHARDINGKEY", (600, 600), None, (0, 0)),
-        ("keys-go", "SHARDING_KEY", (600, 600), None, (0, 0)),
-        ("keys-lite", "__LITE_TOPIC", (600, 600), None, (0, 0)),
-        ("keys-chosen", "KEYS", (600, 600), Some(KeyFrom::ShardingKeyOrKeys), (0, 0)),
-        ("keys-absent", "other", (40, 40), None, (1, 1)),
-        ("keys-readme-spring", "other", (40, 40), by_queue(), (0, 0)),
-        ("keys-readme-java", "KEYS", (600, 600), by_queue(), (0, 0)),
-        ("keys-small", "KEYS", (40, 40), None, (1, 0)),
+        ("keys-unique", "KEYS", KeyFrom::default(), 0),
+        ("keys-absent", "other", KeyFrom::default(), 0),
+        ("keys-chosen", "KEYS", KeyFrom::Keys, 0),
+        ("keys-chosen-absent", "other", KeyFrom::Keys, 1),
     ];
-    let running = cases.map(|(topic, property, (messages, keys), choice, expected)| {
+    for (topic, property, rule, expected) in cases {
         let cluster = cluster(1);
         cluster.topic("a", topic, 1);
-        for n in 0..messages {
-            cluster.put("a", topic, 0, Put::new("x").with(property, &(n % keys).to_string()));
+        for n in 0..600 {
+            cluster.put("a", topic, 0, Put::new("x").with(property, &n.to_string()));
         }
-        let config = unsubscribed(&cluster).subscribe(topic, "*");
-        let consumer = start(choice.into_iter().fold(config, Config::key));
-        until(topic, || consumer.metrics().succeeded == messages);
-        (topic, consumer, expected, cluster)
-    });
-    // The small topic's consumer started last, so the others have had time to warn too.
-    until("the small topic's warning", || logs::count(&["keys-small", "in 40 messages"]) > 0);
-    for (topic, consumer, expected, _cluster) in running {
-        let problems = consumer.health().problems;
-        let problems = problems.iter().filter(|it| it.what.contains("ShardingKeyOrQueue")).count();
-        assert_eq!((logs::count(&[topic, "ShardingKeyOrQueue"]), problems), expected, "{topic}");
+        let consumer = start(unsubscribed(&cluster).subscribe(topic, "*").key(rule));
+        until(topic, || consumer.metrics().succeeded == 600);
+        assert_eq!(consumer.health().problems.len(), expected, "{topic}");
         consumer.stop(STOP).unwrap();
+        assert_eq!(logs::count(&[&format!("{topic}:")]), expected, "{topic}");
     }
+    assert_eq!(logs::count(&["keys-chosen-absent", "KeyFrom::ShardingKey"]), 1);
 }
 
 #[test]
@@ -67,6 +54,7 @@ fn one_call_per_queue_is_reported_once_if_keys_would_lift_that_limit() {
         ("limit-sharded", "__SHARDINGKEY", 10, Mode::KeySharded, 0),
         ("limit-locked", "KEYS", 10, Mode::QueueLocked, 0),
         ("limit-accounts", "KEYS", 10, Mode::KeySharded, 1),
+        ("limit-by-queue", "KEYS", 10, Mode::KeySharded, 1),
     ];
     for (topic, property, keys, mode, expected) in cases {
         let cluster = cluster(1);
@@ -75,14 +63,18 @@ fn one_call_per_queue_is_reported_once_if_keys_would_lift_that_limit() {
             let put = Put::new("x").with(property, &(n % keys).to_string());
             cluster.put("a", topic, n % 2, put);
         }
-        let config = unsubscribed(&cluster).subscribe(topic, "*").key(KeyFrom::ShardingKeyOrQueue);
+        let mut config = unsubscribed(&cluster).subscribe(topic, "*");
+        if topic == "limit-by-queue" {
+            config = config.key(KeyFrom::ShardingKeyOrQueue);
+        }
         let builder = Consumer::in_mode(mode, RocketMqSource::new(config).unwrap()).shards(8);
         let listener = listen::each(|_, _| Ok(Outcome::Done));
         let consumer = builder.start_from(StartFrom::Earliest).start(listener).unwrap();
         until(topic, || consumer.metrics().succeeded == 100);
         assert!(consumer.health().is_well(), "{}", consumer.health());
         consumer.stop(STOP).unwrap();
-        let warnings = logs::count(&[topic, "one call at a time", "KeyFrom::Keys"]);
+        let fix = format!("Config::topic_key({topic:?}, KeyFrom::Keys)");
+        let warnings = logs::count(&["one call at a time", &fix]);
         assert_eq!((warnings, logs::count(&[topic])), (expected, expected), "{topic}");
     }
 }

@@ -87,6 +87,21 @@ impl Apache {
         Self::launch(test, lease, CONTROLLER, &[("first", REPLICA), ("second", REPLICA)])
     }
 
+    /// Starts a master that replicates synchronously, and the process `slave`.
+    pub(crate) fn with_slave(test: &str) -> Option<Self> {
+        let master = "brokerRole=SYNC_MASTER\ntotalReplicas=2\ninSyncReplicas=2\n\
+                      slaveTimeout=1000\nsyncFlushTimeout=1000\n";
+        let brokers = [("broker", master), ("slave", "brokerRole=SLAVE\nbrokerId=1\n")];
+        Self::launch(test, Duration::from_secs(60), "", &brokers)
+    }
+
+    /// Starts a name server that serves ordered topics, `broker-a`, and `broker-b` as the process
+    /// `second`.
+    pub(crate) fn with_ordered_topics(test: &str) -> Option<Self> {
+        let brokers = [("broker", ""), ("second", "brokerName=broker-b\n")];
+        Self::launch(test, Duration::from_secs(60), "orderMessageEnable=true\n", &brokers)
+    }
+
     /// Starts the masters `broker-a` and `broker-b` with additional settings, and a proxy.
     pub(crate) fn proxied(test: &str, settings: &str) -> Option<Self> {
         let second = format!("brokerName=broker-b\n{settings}");
@@ -227,6 +242,24 @@ impl Apache {
     pub(crate) fn signal(&self, process: &str, signal: &str) {
         let pid = self.processes[process].id().to_string();
         assert!(Command::new("kill").args([signal, &pid]).status().unwrap().success());
+    }
+
+    /// Copies the broker's store, for [`crash_to_snapshot`](Self::crash_to_snapshot).
+    pub(crate) fn snapshot(&self) {
+        self.hang();
+        let mut copy = Command::new("cp");
+        copy.current_dir(self.folder.join("broker")).args(["-a", "store", "snapshot"]);
+        assert!(copy.status().unwrap().success());
+        self.go_on();
+    }
+
+    /// Kills the broker, and restarts it without the messages that followed the snapshot.
+    pub(crate) fn crash_to_snapshot(&mut self) {
+        self.kill();
+        let home = self.folder.join("broker");
+        fs::remove_dir_all(home.join("store")).unwrap();
+        fs::rename(home.join("snapshot"), home.join("store")).unwrap();
+        self.restart();
     }
 
     /// Kills the broker as a crash would.

@@ -59,6 +59,8 @@ pub(crate) struct State {
     /// The clients' responses to the brokers' own requests.
     pub(crate) responses: Vec<Frame>,
     pub(crate) lock_lease: Duration,
+    /// The queue lists of ordered topics, such as `a:4;b:4`, by topic.
+    pub(crate) ordered_topics: HashMap<String, String>,
     /// The code of the long polls whose responses are withheld. The requests still take effect.
     late: Option<i32>,
     /// The number of pulls that have no response yet. `pulls_in_flight_max` is its peak.
@@ -80,6 +82,9 @@ pub(crate) struct Broker {
     /// Whether the name server has dropped the broker from all routes.
     pub(crate) is_unregistered: bool,
     pub(crate) is_read_only: bool,
+    pub(crate) is_write_only: bool,
+    /// The unlocks that are acknowledged but not applied. `Some` stands for `lockInStrictMode`.
+    pub(crate) forwarded_unlocks: Option<Vec<Frame>>,
     /// Whether the broker sends no notifications of membership changes, like a proxy.
     is_quiet: bool,
     /// Whether the broker accepts requests, but defers serving them.

@@ -213,11 +213,12 @@ fn compressed_bodies_cross_the_wire_once() {
 }
 
 #[test]
-fn a_sharded_send_selects_its_queue_and_reports_durability() {
+fn a_sharded_send_selects_its_queue_and_a_receipt_reports_durability() {
     let cluster = member::cluster(7);
     let client = Client::new([cluster.name_server.clone()]).unwrap();
     // Java's hash of this key is `i32::MIN`.
     let message = Outgoing::new("x").sharding_key("polygenelubricants");
+    assert_eq!(client.send_sharded("t", &message).unwrap().sent.queue, queue("a", 2));
     for (code, durability) in [
         (0, Durability::AsConfigured),
         (10, Durability::FlushTimedOut),
@@ -225,8 +226,8 @@ fn a_sharded_send_selects_its_queue_and_reports_durability() {
         (12, Durability::ReplicationTimedOut),
     ] {
         member::on_broker(&cluster, |a| a.send_code = code);
-        let receipt = client.send_sharded("t", &message).unwrap();
-        assert_eq!((receipt.sent.queue, receipt.durability), (queue("a", 2), durability));
+        let receipt = client.send_with_receipt(queue("a", 0), &message).unwrap();
+        assert_eq!(receipt.durability, durability);
         let batch = client.send_batch_with_receipt(queue("a", 0), &[Outgoing::new("x")]);
         assert_eq!(batch.unwrap().durability, durability);
     }

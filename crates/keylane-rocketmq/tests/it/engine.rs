@@ -188,7 +188,9 @@ impl<'a> Filler<'a> {
             let keys_of_queue = self.keys / queues;
             let key = |n: u64| index + queues * ((self.sent + n) * 7_919 % keys_of_queue);
             let batch: Vec<Outgoing> = (0..BATCH)
-                .map(|n| Outgoing::new(format!("{:040}", n)).key(format!("key-{}", key(n))))
+                .map(|n| {
+                    Outgoing::new(format!("{:040}", n)).sharding_key(format!("key-{}", key(n)))
+                })
                 .collect();
             self.put(usize::try_from(index).unwrap(), &batch);
         }

@@ -15,7 +15,7 @@ fn paused_queues_fetch_no_message_twice() {
     const EACH: usize = 8;
     let cluster = cluster(QUEUES);
     for number in 0..QUEUES * EACH {
-        let message = Put::new(vec![b'x'; 10_000]).with("KEYS", &number.to_string());
+        let message = Put::new(vec![b'x'; 10_000]).with("__SHARDINGKEY", &number.to_string());
         cluster.put("a", "t", number % QUEUES, message);
     }
     // Model the default check interval and 1 s calls, scaled to 6 % of the time.

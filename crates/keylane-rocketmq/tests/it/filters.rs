@@ -3,12 +3,15 @@
 use std::time::{Duration, Instant};
 
 use keylane::{Consumer, Outcome, StartFrom, listen};
-use keylane_rocketmq::{Config, RocketMqSource};
+use keylane_rocketmq::{Config, Outgoing, RocketMqSource};
 use keylane_testkit::wait::until;
 
 use crate::broker::{Cluster, Put, What};
 use crate::logs;
 use crate::member::{Member, cluster, config, on_broker, queue, unsubscribed};
+use crate::real::real;
+
+mod deploys;
 
 fn tagged(tag: &str) -> Put {
     Put::new(tag).with("TAGS", tag)
@@ -28,46 +31,36 @@ fn newcomer(cluster: &Cluster, config: Config) -> Member {
 }
 
 #[test]
-fn sql_is_not_taken_for_a_tag() {
-    let source =
-        |filter| RocketMqSource::new(Config::new(["127.0.0.1:1"], "g").subscribe("t", filter));
-    for sql in [
-        "amount > 100 AND TAGS = 'paid'",
-        "amount>100",
-        "a<>-1",
-        "a = b",
-        "region='eu'",
-        "urgent = TRUE",
-        "a is not null",
-        "TAGS in('a','b')",
-        "a BETWEEN 1 AND 3",
-        "a STARTSWITH 'x'",
-        "paid || amount >= 5",
-    ] {
-        let error = source(sql).expect_err(sql);
-        assert!(error.is_configuration() && error.to_string().contains("subscribe_sql"), "{error}");
+fn subscribe_accepts_only_plain_tags() {
+    let config = || Config::new(["127.0.0.1:1"], "g");
+    let source = |filter| RocketMqSource::new(config().subscribe("t", filter));
+    let lists = ["a|b", "a | b", "a,b", "a b", "order_*", "a || *", "a ||| b", "v=2", " || "];
+    let sql = ["amount > 100 AND TAGS = 'paid'", "amount>100", "a is not null", "paid || n >= 5"];
+    for filter in lists.into_iter().chain(sql) {
+        let error = source(filter).expect_err(filter);
+        let names_fixes =
+            ["subscribe_tags", "subscribe_sql"].map(|fix| error.to_string().contains(fix));
+        assert!(error.is_configuration() && names_fixes == [true; 2], "{error}");
     }
-    for tags in
-        ["a || b", "sign in", "cash and carry", "new->paid", "1->2", "region=eu", "v=2", "已支付"]
-    {
-        source(tags).expect(tags);
+    for filter in ["", " * ", "a || b", "a||b", "order.paid", "eu/order:new-1_b", "已支付"] {
+        source(filter).expect(filter);
     }
 }
 
 #[test]
-fn a_tag_that_looks_like_a_list_gets_a_warning() {
-    logs::capture();
-    let config = || Config::new(["127.0.0.1:1"], "g");
-    for (topic, config, expected) in [
-        ("list-bar", config().subscribe("list-bar", "paid | refunded"), 1),
-        ("list-comma", config().subscribe("list-comma", "paid,refunded"), 1),
-        ("list-mixed", config().subscribe("list-mixed", "new || paid|refunded || a,b"), 1),
-        ("list-valid", config().subscribe("list-valid", "paid || refunded"), 0),
-        ("list-literal", config().subscribe_tags("list-literal", ["paid,refunded"]), 0),
-    ] {
-        RocketMqSource::new(config).unwrap();
-        assert_eq!(logs::count(&[topic, "separate tags with \"||\""]), expected, "{topic}");
+fn real_broker_delivers_the_tags_that_only_subscribe_tags_accepts() {
+    let name = "real_broker_delivers_the_tags_that_only_subscribe_tags_accepts";
+    let Some(real) = real(name, 1) else { return };
+    let queue = real.route.readable()[0];
+    let tags = ["a|b", "a,b", "a b", "order_*", "v=2"];
+    let all = ["a", "order_1"].into_iter().chain(tags);
+    real.send(queue, &all.map(|tag| Outgoing::new(tag).tag(tag)).collect::<Vec<_>>());
+    let config = || real.config_of(&real.group).retries(false);
+    for tag in tags {
+        assert!(RocketMqSource::new(config().subscribe(&real.topic, tag)).is_err(), "{tag}");
     }
+    let mut member = Member::reading(config().subscribe_tags(&real.topic, tags), &[queue]);
+    assert_eq!(member.read(5)[&queue], tags);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use crate::broker::Cluster;
 use crate::engine::{STOP, until};
 use crate::logs;
 use crate::member::{Member, on_broker, unsubscribed};
-use crate::real::{Real, real};
+use crate::real::{Real, configure_topic, real};
 
 const EVERY: Duration = Duration::from_millis(50);
 
@@ -39,25 +39,15 @@ fn each_change_of_the_writable_queues_is_reported_once() {
     assert_eq!(logs::count(&["%RETRY%", "writable queues"]), 0);
 }
 
-fn set_queues(real: &Real, readable: usize, writable: usize) {
-    let (read, write) = (readable.to_string(), writable.to_string());
-    let fields = [
-        ("topic", &real.topic[..]),
-        ("defaultTopic", "TBW102"),
-        ("readQueueNums", &read),
-        ("writeQueueNums", &write),
-        ("perm", "6"),
-        ("topicFilterType", "SINGLE_TAG"),
-        ("order", "false"),
-    ];
+fn set_queues(real: &Real, readable: u32, writable: u32) {
     for (_, address) in real.route.masters() {
-        let fields = fields.map(|(name, value)| (name, value.to_owned())).to_vec();
-        assert_eq!(real.client.operate(address, 17, fields, Vec::new()).unwrap().0, 0);
+        assert!(configure_topic(&real.client, address, &real.topic, [readable, writable], 6));
     }
     until("the route has changed", || {
         let route = real.client.route(&real.topic).map_err(|error| error.to_string())?;
         let counts = (route.readable().len(), route.writable().len());
-        if counts == (readable, writable) { Ok(()) } else { Err(format!("{counts:?}")) }
+        let is_changed = counts == (readable as usize, writable as usize);
+        if is_changed { Ok(()) } else { Err(format!("{counts:?}")) }
     });
 }
 

@@ -7,6 +7,8 @@ use keylane_source::{LockReply, LockTag, QueueId, SeekTo, Source, SourceEvent};
 use crate::broker::{Cluster, What};
 use crate::member::{self, Member, commit, config, queue};
 
+mod strict;
+
 fn two_members() -> (Cluster, [QueueId; 2], Member, Member) {
     let cluster = Cluster::start(&["a"]);
     cluster.topic("a", "t", 2);

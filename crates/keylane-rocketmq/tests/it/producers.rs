@@ -49,10 +49,12 @@ fn the_default_key_is_the_entity_if_the_client_stores_it() {
 
 /// No message finishes, so the listener sees exactly those that may run concurrently.
 #[test]
-fn sharding_key_or_queue_runs_the_first_step_of_each_order_or_else_of_each_queue() {
-    for (client, property, has_keys) in PRODUCERS {
+fn the_first_step_of_each_order_or_else_of_each_queue_runs_first() {
+    let rules = [KeyFrom::default(), KeyFrom::ShardingKeyOrQueue];
+    let cases = rules.iter().flat_map(|rule| PRODUCERS.map(|producer| (rule, producer)));
+    for (rule, (client, property, has_keys)) in cases {
         let cluster = produce(property, has_keys);
-        let source = RocketMqSource::new(config(&cluster).key(KeyFrom::ShardingKeyOrQueue));
+        let source = RocketMqSource::new(config(&cluster).key(rule.clone()));
         for index in 0..QUEUES {
             cluster.put("a", "t", index, Put::new("end").with("__SHARDINGKEY", "end"));
         }
@@ -77,9 +79,9 @@ fn sharding_key_or_queue_runs_the_first_step_of_each_order_or_else_of_each_queue
 }
 
 #[test]
-fn sharding_key_or_queue_gives_each_keyless_queue_a_thread() {
+fn each_queue_without_keys_gets_a_thread() {
     let cluster = produce(None, false);
-    let source = RocketMqSource::new(config(&cluster).key(KeyFrom::ShardingKeyOrQueue));
+    let source = RocketMqSource::new(config(&cluster));
     let started = Arc::new(Mutex::new(std::collections::HashSet::new()));
     let seen = Arc::clone(&started);
     let until_all = move || {

@@ -24,7 +24,10 @@ use crate::engine::until;
 use crate::member::{Member, at, commit};
 
 mod backlog;
+mod topics;
 mod window;
+
+pub(crate) use topics::{configure_topic, create_topic};
 
 const PROXY: &str = "KEYLANE_ROCKETMQ_PROXY";
 pub(crate) const KEYS: &str = "KEYLANE_ROCKETMQ_KEYS";
@@ -112,63 +115,6 @@ pub(crate) fn is_behind_a_proxy() -> bool {
     std::env::var_os(PROXY).is_some()
 }
 
-/// Creates a topic, with retries. A broker that has just started, and uses TLS to its name server,
-/// is known there only after its second registration ten seconds later.
-pub(crate) fn create_topic(client: &Client, topic: &str, queues: u32) -> Arc<Route> {
-    if let Some(cluster) = client.route("DefaultCluster").ok().filter(|r| r.masters().count() == 2)
-    {
-        return divide_topic(client, &cluster, topic, queues);
-    }
-    let deadline = Instant::now() + Duration::from_secs(60);
-    loop {
-        match client.create_topic(topic, queues) {
-            // Among concurrent topic changes, the name server can miss a new queue count. The
-            // broker ignores a repeated request, so only another change makes it register again.
-            Err(error) if error.is_timeout() && Instant::now() < deadline => {
-                _ = client.create_topic(topic, queues + 1);
-            }
-            Err(error) if error.is_unreachable() && Instant::now() < deadline => {
-                std::thread::park_timeout(Duration::from_millis(100));
-            }
-            created => return created.unwrap(),
-        }
-    }
-}
-
-/// Creates half of the queues on each broker. An odd one goes to the second.
-fn divide_topic(client: &Client, cluster: &Route, topic: &str, queues: u32) -> Arc<Route> {
-    let create = |extra: u32| {
-        let counts = cluster.masters().zip([queues / 2, queues.div_ceil(2)]);
-        for ((_, address), count) in counts.filter(|(_, count)| *count > 0) {
-            let count = (count + extra).to_string();
-            let fields = [
-                ("topic", topic),
-                ("defaultTopic", "TBW102"),
-                ("readQueueNums", &count),
-                ("writeQueueNums", &count),
-                ("perm", "6"),
-                ("topicFilterType", "SINGLE_TAG"),
-                ("order", "false"),
-            ];
-            let fields = fields.map(|(name, value)| (name, value.to_owned())).to_vec();
-            // A failure shows in the route.
-            _ = client.operate(address, 17, fields, Vec::new());
-        }
-    };
-    let (mut route, mut created) = (None, Instant::now());
-    create(0);
-    until("the topic has its queues", || {
-        if created.elapsed() > Client::TIMEOUT {
-            // The name server may have missed it; see `create_topic`.
-            [1, 0].into_iter().for_each(create);
-            created = Instant::now();
-        }
-        let found = route.insert(client.route(topic).map_err(|error| error.to_string())?);
-        if found.readable().len() == queues as usize { Ok(()) } else { Err(format!("{found:?}")) }
-    });
-    route.unwrap()
-}
-
 /// Creates the group's dead-letter topic in advance. Otherwise the broker creates it for the first
 /// letter, under a lock that all tests' new topics share. On a busy machine that letter is then
 /// refused, or times out although it is stored. The tests in `differential` leave the creation to
@@ -190,7 +136,7 @@ impl Real {
     }
 
     /// Returns the configuration of a member of another group.
-    fn config_of(&self, group: &str) -> Config {
+    pub(crate) fn config_of(&self, group: &str) -> Config {
         Config::new([self.server.clone()], group).access(access())
     }
 

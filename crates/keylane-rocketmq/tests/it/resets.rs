@@ -171,8 +171,8 @@ impl Run {
 }
 
 #[test]
-fn a_stored_offset_just_past_the_end_resumes_at_the_end() {
-    Run::start(501, V5, 0, None).delivers(0..0, 500);
+fn a_stored_offset_just_past_the_end_replays_if_no_crash_explains_it() {
+    Run::start(501, V5, 0, None).delivers(1_000..1_500, 500);
 }
 
 #[test]
@@ -183,8 +183,8 @@ fn after_a_restart_only_messages_stored_since_are_replayed() {
 
 #[test]
 fn a_stored_offset_past_the_end_replays_without_evidence() {
-    Run::start(600, V5, 0, None).delivers(1_000..1_500, 500);
-    Run::start(501, V4, 0, None).delivers(1_000..1_500, 500);
+    Run::start(600, V5, 2_000, None).delivers(1_000..1_500, 500);
+    Run::start(501, V4, 2_000, None).delivers(1_000..1_500, 500);
 }
 
 #[test]
@@ -192,7 +192,7 @@ fn a_queue_that_two_masters_wrote_is_replayed() {
     let cluster = cluster(1);
     rewrite(&cluster, 0, 1_000..1_499);
     cluster.put("a", "t", 0, Put { stored_ms: 1_499, replica: 1, ..Put::new("x") });
-    Run::on(cluster, 501, V5, 0, None).delivers(1_000..1_500, 500);
+    Run::on(cluster, 501, V5, 2_000, None).delivers(1_000..1_500, 500);
 }
 
 #[test]
@@ -200,7 +200,7 @@ fn a_transient_error_causes_no_replay() {
     let cluster = cluster(1);
     rewrite(&cluster, 0, 1_000..1_500);
     cluster.fault("a", 28, 1, What::HangUp);
-    Run::on(cluster, 501, V5, 0, None).delivers(0..0, 500);
+    Run::on(cluster, 501, V5, 2_000, None).delivers(0..0, 500);
 }
 
 #[test]
@@ -209,12 +209,12 @@ fn a_broker_that_has_no_statistics_yet_causes_no_replay() {
     rewrite(&cluster, 0, 1_000..1_500);
     cluster.fault("a", 28, 2, What::Refuse(1));
     cluster.fault("a", 28, 1, What::Refuse(2));
-    Run::on(cluster, 501, V5, 0, None).delivers(0..0, 500);
+    Run::on(cluster, 501, V5, 2_000, None).delivers(0..0, 500);
 }
 
 #[test]
 fn an_explicit_out_of_range_policy_wins() {
-    Run::start(501, V5, 0, Some(OutOfRange::Earliest)).delivers(1_000..1_500, 500);
+    Run::start(501, V5, 2_000, Some(OutOfRange::Earliest)).delivers(1_000..1_500, 500);
 }
 
 #[test]

@@ -12,6 +12,7 @@ use serde_json::json;
 
 use crate::broker::frame::Frame;
 use crate::broker::{Cluster, What};
+use crate::durability;
 use crate::member::{Member, config, queue};
 use crate::real::{self, Real};
 
@@ -32,6 +33,37 @@ fn every_request_is_signed() {
             assert_eq!(fields.get(name).map(String::as_str), Some(value), "{name} of {code}");
         }
         assert!(fields.contains_key("Signature"), "{code}");
+    }
+}
+
+#[test]
+fn a_sink_has_the_credentials_of_its_config() {
+    let cluster = Cluster::start(&["a"]);
+    cluster.topic("a", "t", 1);
+    cluster.topic("a", "dead", 1);
+    let config = config(&cluster).access(Access::new().keys("reader", "secret"));
+    for sink in [config.dead_letters(), config.dead_letters_in("dead")] {
+        durability::until_stored(&mut sink.unwrap(), queue("a", 0));
+    }
+    let seen = cluster.state().seen.clone();
+    assert!(seen.iter().all(|(_, _, fields)| fields.contains_key("Signature")));
+    let end = |topic: &str| cluster.state().brokers["a"].topics[topic][0].end();
+    assert_eq!([end("%DLQ%g"), end("dead")], [10, 10]);
+}
+
+#[test]
+fn a_sink_from_a_config_stores_letters_over_tls() {
+    let Some(real) = secure("a_sink_from_a_config_stores_letters_over_tls", 1) else { return };
+    let origin = real.route.readable()[0];
+    real.configure_group(&json!({"groupName": real.group}));
+    let of_group = real::create_dead_letter_topic(&real.client, &real.group);
+    let ordinary =
+        real::create_topic(&real.client, &format!("{}-dead", real.topic), 1).readable()[0];
+    let config = real.config();
+    let sinks = [config.dead_letters(), config.dead_letters_in(ordinary.topic())];
+    for (sink, destination) in sinks.into_iter().zip([of_group, ordinary]) {
+        durability::until_stored(&mut sink.unwrap(), origin);
+        real::until_readable(&real.client, destination, 10);
     }
 }
 

@@ -41,7 +41,7 @@ impl Group {
     pub(crate) fn new(client: Client, topic: &str) -> Self {
         let queues = client.route(topic).unwrap().readable().to_vec();
         for queue in &queues {
-            let message = |key| Outgoing::new("m").key(format!("{key}-{queue}"));
+            let message = |key| Outgoing::new("m").sharding_key(format!("{key}-{queue}"));
             client.send_batch(*queue, &["fine", "fine", "stuck", "fine"].map(message)).unwrap();
         }
         Self { client, queues, calls: Arc::default() }
@@ -67,7 +67,7 @@ impl Group {
     /// Waits until a new message of each queue is handled, and so all earlier ones of its key.
     fn catch_up(&self) {
         for queue in &self.queues {
-            let message = Outgoing::new("m").key(format!("fine-{queue}"));
+            let message = Outgoing::new("m").sharding_key(format!("fine-{queue}"));
             let last = (*queue, self.client.send(*queue, &message).unwrap().offset.get());
             until_so("the last message is handled", || {
                 self.calls.lock().unwrap().contains_key(&last)

@@ -46,7 +46,7 @@ fn trap_pulls(
 }
 
 fn numbered(count: usize) -> impl Iterator<Item = Put> {
-    (0..count).map(|number| Put::new(number.to_string()).with("KEYS", &number.to_string()))
+    (0..count).map(|number| Put::new(number.to_string()).with("__SHARDINGKEY", &number.to_string()))
 }
 
 /// A fixed pseudo-random number below `limit`.

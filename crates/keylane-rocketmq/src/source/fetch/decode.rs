@@ -7,6 +7,8 @@ use std::mem;
 use bytes::Bytes;
 use keylane_source::{EndOffset, HeadersBuilder, Message, MessageParts, Offset, Position, QueueId};
 
+use super::witness::Divergence;
+use crate::key::KeyRules;
 use crate::wire::code::response;
 use crate::wire::message::{self, Stop, Stored};
 use crate::wire::reply::{self, Failure};
@@ -25,7 +27,7 @@ const UNREADABLE: &str = "keylane.unreadable";
 /// Converts the pull responses of one topic into the engine's messages.
 #[derive(Debug)]
 pub(crate) struct Decoder {
-    pub(crate) key: KeyFrom,
+    pub(crate) keys: KeyRules,
     /// The subscribed tags. If this is empty, all tags match.
     pub(crate) tags: HashSet<Bytes>,
     pub(crate) has_sql: bool,
@@ -44,6 +46,8 @@ pub(crate) enum Pulled {
     Reset { to: Position },
     /// The requested position is outside the queue.
     OutOfRange { begin: Position, end: Position },
+    /// The offsets before the requested position hold other messages than this member has read.
+    Diverged(Divergence),
 }
 
 #[derive(Debug)]
@@ -197,7 +201,8 @@ impl Decoder {
             is_filtered: self.is_filtered(),
             is_heavy: false,
         };
-        let fallback_key = self.key.fallback(queue);
+        let shared_rule = self.keys.shared_in(queue.topic());
+        let mut queue_name = None;
         let mut headers = HeadersBuilder::default();
         for message in stored {
             let offset = checked_offset(&message, queue)?;
@@ -212,13 +217,12 @@ impl Decoder {
                 return Ok(found);
             }
             found.position = offset.next();
-            found.messages.extend(self.message(
-                message,
-                queue,
-                offset,
-                fallback_key.as_ref(),
-                &mut headers,
-            ));
+            let rule = shared_rule
+                .unwrap_or_else(|| self.keys.of_retried(queue.topic(), &message.properties));
+            let fallback_key = (*rule == KeyFrom::ShardingKeyOrQueue)
+                .then(|| &*queue_name.get_or_insert_with(|| queue.to_string().into()));
+            let message = self.message(message, queue, offset, rule, fallback_key, &mut headers);
+            found.messages.extend(message);
         }
         let nothing_in_front = found.position == asked;
         match stop {
@@ -277,11 +281,12 @@ impl Decoder {
         stored: Stored,
         queue: QueueId,
         offset: Offset,
+        rule: &KeyFrom,
         fallback_key: Option<&Bytes>,
         headers: &mut HeadersBuilder,
     ) -> Option<Message> {
         headers.clear();
-        let mut selection = self.key.selection();
+        let mut selection = rule.selection();
         let mut has_id = false;
         let mut tag = None;
         for (name, value) in properties::decode(&stored.properties) {

@@ -30,6 +30,7 @@ use super::budget::{Permit, RESPONSE_BYTES, Transfer};
 use super::decode::{Decoder, Found, Gaps, Pulled, reset_to};
 use super::first_offsets::FirstOffsets;
 use super::reader::PullPlan;
+use super::witness::Witnesses;
 use crate::Error;
 use crate::client::{Connection, Reply, Timeout, WeakClient};
 use crate::source::Member;
@@ -39,6 +40,8 @@ use crate::wire::body::SubscriptionData;
 use crate::wire::code::response;
 use crate::wire::reply::Failure;
 use crate::wire::request::{self, Request};
+
+mod continuity;
 
 /// Brokers expire long polls at this interval, so one may last this much longer than requested.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -91,10 +94,14 @@ impl Member {
         // Skip the access check behind a proxy. The check relies on a pull with the group's
         // registered filter, but a proxy adds an inline filter to every pull.
         let plan = PullPlan { verifies_access: plan.verifies_access && !is_proxy, ..plan };
+        // The witness is checked after the response, which a long poll at the end would delay.
+        let is_check_due = !plan.may_return_backlog && self.fetcher.witnesses.is_disrupted(queue);
+        let holds = plan.hold && !is_check_due;
         let exchange = Arc::new(Exchange {
             client: self.client.downgrade(),
             outbox: self.outbox.clone(),
             first_offsets: self.fetcher.first_offsets.clone(),
+            witnesses: self.fetcher.witnesses.clone(),
             group: self.config.group.clone(),
             messages_max: self.fetcher.limits.messages.clamp(1, messages_max),
             bytes_max,
@@ -103,7 +110,7 @@ impl Member {
             connection,
             permit,
             transfer: OnceLock::new(),
-            hold: if plan.hold { self.config.hold } else { Duration::ZERO },
+            hold: if holds { self.config.hold } else { Duration::ZERO },
             timeout: self.config.call_timeout,
             sent: now,
             address,
@@ -119,7 +126,10 @@ impl Member {
         } else if is_ordinary
             && let Some(rest) = self.queues.get(&queue).and_then(|known| known.rest())
         {
-            let reply = exchange.reply(|this, frame| this.finish(this.read(&frame)));
+            let reply = exchange.reply(|this, frame| match this.read(&frame) {
+                Ok(pulled) => this.accept_rest(pulled),
+                failure => this.report(failure),
+            });
             self.client.replay(&exchange.address, rest.clone(), reply);
         } else if is_ordinary && decoder.has_sql && plan.is_first {
             exchange.check_filter();
@@ -153,6 +163,7 @@ struct Exchange {
     client: WeakClient,
     outbox: Sender<Incoming>,
     first_offsets: FirstOffsets,
+    witnesses: Witnesses,
     address: String,
     group: String,
     subscription: Arc<SubscriptionData>,
@@ -281,7 +292,14 @@ impl Exchange {
         self.decoder.read(frame, self.queue, self.plan.from, self.plan.gaps, self.bytes_max)
     }
 
-    fn finish(&self, mut result: Result<Pulled, Error>) {
+    fn finish(self: &Arc<Self>, result: Result<Pulled, Error>) {
+        match result {
+            Ok(pulled) if !self.plan.is_check => self.check_continuity(pulled),
+            result => self.report(result),
+        }
+    }
+
+    fn report(&self, mut result: Result<Pulled, Error>) {
         if self.plan.window.is_some() {
             result =
                 result.map(|pulled| self.decoder.as_page(pulled, self.plan.from, self.plan.gaps));

@@ -41,6 +41,12 @@ impl Member {
         for id in gone {
             self.revoke(id);
         }
+        // Another owner handles reused offsets itself, and its commit then shows where to resume.
+        for id in self.group.route(topic).iter().flat_map(|route| route.readable()) {
+            if !allocated.contains(id) {
+                self.fetcher.witnesses.forget(*id, now);
+            }
+        }
         self.assignment.allocated.insert(topic.to_owned(), allocated);
         self.assign_allocated(topic);
     }
@@ -97,7 +103,9 @@ impl Member {
         new.sort();
         for id in new {
             let generation = self.next_generation();
-            self.queues.insert(id, Queue::new(id, generation));
+            let mut queue = Queue::new(id, generation);
+            queue.set_outdated(self.subscriptions.is_outdated(topic), Instant::now());
+            self.queues.insert(id, queue);
             self.request_committed(id, LookUp::First(generation));
         }
     }

@@ -80,7 +80,7 @@ impl Member {
             Ok(false) => {}
             Ok(true) => {
                 self.offsets.handle_master_change();
-                self.clear_windows(|queue, _| queue.topic() == topic);
+                self.handle_disruption(|queue, _| queue.topic() == topic);
             }
             Err(error) if self.queues.is_empty() => self.errors.push_back(error.into()),
             Err(error) => log_failure(&error, was_failing),
@@ -203,14 +203,23 @@ impl Member {
             Ok(connections) => connections,
             Err(error) => return log::debug!("subscriptions of the group: {error}"),
         };
-        match self.subscriptions.compare(address, &connections, now) {
+        let comparison = self.subscriptions.compare(address, &connections, now);
+        self.pause_outdated_topics(now);
+        match comparison {
             Comparison::Same => return self.mismatch = None,
             Comparison::Stale => return self.group.rejoin(now),
             Comparison::Different => {}
         }
+        let effect = match self.subscriptions.outdated() {
+            [] => "Subscriptions must match, or some queues are not consumed".to_owned(),
+            topics => format!(
+                "So that it skips no message for the other filter, this member has paused {} until \
+                 it is replaced or the other one has left",
+                topics.join(", ")
+            ),
+        };
         let mismatch = SourceError::retryable(format!(
-            "group {}: another member subscribes to {}; this one to {}. Subscriptions must \
-             match, or some queues are not consumed",
+            "group {}: another member subscribes to {}; this one to {}. {effect}",
             self.config.group,
             describe(connections.subscriptions.values()),
             describe(self.subscriptions.iter()),
@@ -219,6 +228,19 @@ impl Member {
         if known != Some(mismatch.to_string()) {
             log::error!("{mismatch}");
             self.mismatch = Some(mismatch);
+        }
+    }
+
+    /// Pauses the queues of the outdated topics, and resumes the others.
+    fn pause_outdated_topics(&mut self, now: Instant) {
+        let mut changed = Vec::new();
+        for (id, queue) in &mut self.queues {
+            if queue.set_outdated(self.subscriptions.is_outdated(id.topic()), now) {
+                changed.push(*id);
+            }
+        }
+        for id in changed {
+            self.schedule(id);
         }
     }
 }

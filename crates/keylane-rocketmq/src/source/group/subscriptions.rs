@@ -4,6 +4,9 @@
 //! A broker keeps the filter with the highest version, even after its member has left. To replace
 //! that filter, this member must raise its own version. It does so only once the other member is
 //! gone, because Java members are served by the registered filter and would skip messages.
+//!
+//! A topic is *outdated* while a live member has registered a filter that may select more than this
+//! member's. It is then paused, or this member would commit past what a deploy has begun to consume.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,6 +24,7 @@ pub(crate) struct Subscriptions {
     /// Members whose subscriptions have matched for this long are ruled out as the cause of a later
     /// mismatch.
     settled_after: Duration,
+    outdated: Vec<String>,
 }
 
 /// The members at the last comparison without a mismatch.
@@ -47,7 +51,12 @@ impl Subscriptions {
         let own = (config.subscriptions.iter().chain(&retry))
             .map(|(topic, filter)| (topic.clone(), Arc::new(filter.subscription(topic, version))));
         let settled_after = config.rebalance_every * 2;
-        Self { own: own.collect(), agreements: BTreeMap::new(), settled_after }
+        Self {
+            own: own.collect(),
+            agreements: BTreeMap::new(),
+            settled_after,
+            outdated: Vec::new(),
+        }
     }
 
     pub(crate) fn get(&self, topic: &str) -> Option<Arc<SubscriptionData>> {
@@ -58,12 +67,34 @@ impl Subscriptions {
         self.own.values().map(|own| &**own)
     }
 
+    /// Returns the topics that the last comparison found outdated.
+    pub(crate) fn outdated(&self) -> &[String] {
+        &self.outdated
+    }
+
+    pub(crate) fn is_outdated(&self, topic: &str) -> bool {
+        self.outdated.iter().any(|outdated| outdated == topic)
+    }
+
     pub(crate) fn compare(
         &mut self,
         broker: &str,
         group: &Connections,
         now: Instant,
     ) -> Comparison {
+        let comparison = self.update_agreement(broker, group, now);
+        self.outdated.clear();
+        if comparison == Comparison::Different {
+            for (topic, own) in &self.own {
+                if group.subscriptions.get(topic).is_some_and(|theirs| !own.covers(theirs)) {
+                    self.outdated.push(topic.clone());
+                }
+            }
+        }
+        comparison
+    }
+
+    fn update_agreement(&mut self, broker: &str, group: &Connections, now: Instant) -> Comparison {
         let agreed = self.agreements.remove(broker);
         let theirs = &group.subscriptions;
         if self.own.keys().eq(theirs.keys())

@@ -1,6 +1,9 @@
-//! Notices changes of a topic's writable queues, which move keys between queues.
+//! Notices changes of a topic's writable queues, which move keys between queues, and writable
+//! queues that cannot be read.
 
 use std::collections::BTreeMap;
+
+use keylane_source::QueueId;
 
 use crate::Route;
 
@@ -12,9 +15,10 @@ impl Writable {
     /// Applies a route, and returns a warning if keys move.
     pub(super) fn update(&mut self, topic: &str, route: &Route) -> Option<String> {
         let mut next = Self::default();
-        let brokers = route.writable().iter().filter_map(|queue| queue.broker());
-        // Java's producers skip a broker that has no master.
-        for broker in brokers.filter(|broker| route.master(broker).is_some()) {
+        let queues = route.ordered().unwrap_or(route.writable());
+        // Java's producers skip a broker that has no master, unless the topic is ordered.
+        let is_used = |broker: &&str| route.ordered().is_some() || route.master(broker).is_some();
+        for broker in queues.iter().filter_map(|queue| queue.broker()).filter(is_used) {
             *next.0.entry(broker).or_default() += 1;
         }
         // Without writable queues nothing is sent, so no key moves.
@@ -31,6 +35,29 @@ impl Writable {
             )
         })
     }
+}
+
+/// Describes the queues that producers can write and no member can read, if there are any.
+pub(super) fn unreadable(topic: &str, route: &Route) -> Option<String> {
+    let is_unreadable = |queue: &&QueueId| route.readable().binary_search(queue).is_err();
+    let queues: Vec<_> = route.writable().iter().filter(is_unreadable).collect();
+    let describe = |queues: &[&QueueId]| {
+        let broker = queues[0].broker().unwrap_or_default();
+        match queues {
+            [first, .., last] => {
+                format!("queues {} to {} on {broker}", first.index(), last.index())
+            }
+            _ => format!("queue {} on {broker}", queues[0].index()),
+        }
+    };
+    let by_broker = queues.chunk_by(|one, next| one.broker() == next.broker());
+    let list = by_broker.map(describe).collect::<Vec<_>>().join(", ");
+    (!list.is_empty()).then(|| {
+        format!(
+            "topic {topic}: writable but not readable, and so not consumed: {list}; set the topic's \
+             permission to 6, and readQueueNums to at least writeQueueNums"
+        )
+    })
 }
 
 impl std::fmt::Display for Writable {

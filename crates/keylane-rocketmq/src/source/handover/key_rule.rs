@@ -18,11 +18,11 @@
 use std::collections::HashMap;
 use std::ops::Range;
 
-use keylane_source::{Fetch, QueueId};
+use keylane_source::{Fetch, Message, QueueId};
 use serde::{Deserialize, Serialize};
 
 use super::ledger::QueueRecord;
-use crate::KeyFrom;
+use crate::key::KeyRules;
 
 /// Commit metadata that lists keys, with the name of the rule that selected those keys.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -47,14 +47,14 @@ enum Form {
 
 #[derive(Debug, Default)]
 pub(super) struct KeyRule {
-    key: KeyFrom,
+    keys: KeyRules,
     is_of_service: bool,
     forms: HashMap<QueueId, Form>,
 }
 
 impl KeyRule {
-    pub(super) fn new(key: KeyFrom, is_of_service: bool) -> Self {
-        Self { key, is_of_service, forms: HashMap::new() }
+    pub(super) fn new(keys: KeyRules, is_of_service: bool) -> Self {
+        Self { keys, is_of_service, forms: HashMap::new() }
     }
 
     /// Records that this member has acquired the queue, and returns the metadata that the engine
@@ -65,7 +65,7 @@ impl KeyRule {
         let (form, metadata) = match record {
             None => (fresh, Some(String::new())),
             Some(QueueRecord { by_key: Some(ByKey { rule, metadata }), .. }) => {
-                if rule == rule_name(&self.key) {
+                if rule == self.keys.name_in(queue.topic()) {
                     (Form::Named, Some(metadata))
                 } else {
                     (fresh, None)
@@ -88,8 +88,9 @@ impl KeyRule {
     /// and assigned again.
     pub(super) fn admits(&mut self, fetch: &Fetch) -> bool {
         let Some(form) = self.forms.get_mut(&fetch.queue) else { return true };
+        let differs = |message: &&Message| self.keys.of(message.topic()).differs_in_0_1_7(message);
         if let Form::Plain(inherited) = form
-            && let Some(first) = fetch.messages.iter().find(|it| self.key.differs_in_0_1_7(it))
+            && let Some(first) = fetch.messages.iter().find(differs)
         {
             // A message below the inherited range needs no check. Such a message can be read only
             // after a seek or a reset, and both of those invalidate the inherited list of finished
@@ -105,20 +106,8 @@ impl KeyRule {
     pub(super) fn bind(&self, queue: QueueId, record: &mut QueueRecord) {
         if self.forms[&queue] == Form::Named && may_list_keys(&record.metadata) {
             let metadata = std::mem::take(&mut record.metadata);
-            record.by_key = Some(ByKey { rule: rule_name(&self.key), metadata });
+            record.by_key = Some(ByKey { rule: self.keys.name_in(queue.topic()), metadata });
         }
-    }
-}
-
-/// Returns the name of a key rule. The name is stored in records. If a change to the rule can give
-/// a message a different key, the name must change too.
-pub(super) fn rule_name(key: &KeyFrom) -> String {
-    match key {
-        KeyFrom::ShardingKeyOrKeys => "sharding_key_or_keys".to_owned(),
-        KeyFrom::ShardingKeyOrQueue => "sharding_key_or_queue".to_owned(),
-        KeyFrom::Keys => "keys".to_owned(),
-        KeyFrom::FirstKey => "first_key".to_owned(),
-        KeyFrom::Property(name) => format!("property {name}"),
     }
 }
 

@@ -6,10 +6,11 @@ use keylane_source::{Message, Position, QueueId, SourceError, Watermark};
 
 use crate::client::{PRODUCER_GROUP, Transfers, now_ms};
 use crate::filter::Filter;
+use crate::key::KeyRules;
 use crate::source::fetch::decode::{Decoder, Gaps, Pulled};
 use crate::topics::{TOOLS_GROUP, is_empty_group, require_durable};
 use crate::wire::{reply, request};
-use crate::{Client, Error, KeyFrom, Outgoing, Unreadable};
+use crate::{Client, Error, Outgoing, Unreadable};
 
 const PULL_BYTES: usize = 4 << 20;
 
@@ -109,7 +110,7 @@ impl Requests for Brokers {
         });
         let frame = self.client.at_queue(queue, request, |it| Ok(it.clone())).map_err(classify)?;
         let decoder = Decoder {
-            key: KeyFrom::default(),
+            keys: KeyRules::default(),
             tags: HashSet::from_iter(filter.tags_set.into_iter().map(Into::into)),
             has_sql: false,
             unreadable: Unreadable::AsStored,
@@ -121,6 +122,7 @@ impl Requests for Brokers {
             Pulled::Found(found) => (found.messages, found.position),
             Pulled::Nothing { position, .. } => (Vec::new(), position),
             Pulled::OutOfRange { begin, .. } => (Vec::new(), begin.max(from)),
+            Pulled::Diverged(_) => unreachable!("the decoder checks no witness"),
             Pulled::Reset { .. } => {
                 return Err(SourceError::retryable(format!("{TOOLS_GROUP} was reset in {queue}")));
             }

@@ -11,7 +11,6 @@ use keylane_source::QueueId;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::key_rule::rule_name;
 use crate::filter::Filter;
 use crate::{Config, Unreadable};
 
@@ -31,15 +30,16 @@ pub(super) struct Streams {
 
 impl Streams {
     pub(super) fn new(config: &Config) -> Self {
-        let key = rule_name(&config.key.clone().unwrap_or_default());
         let skips = config.unreadable == Unreadable::Skip;
-        let stream = |filter: &Filter| {
+        let stream = |topic: &str, filter: &Filter| {
+            let key = config.keys.name_in(topic);
             Stream(xxh3_64(format!("{}\0{key}\0{skips}", filter.canonical()).as_bytes()))
         };
         let subscribed = config.subscriptions.iter();
+        let subscribed = subscribed.map(|(topic, filter)| (topic.clone(), stream(topic, filter)));
         Self {
-            subscribed: subscribed.map(|(topic, filter)| (topic.clone(), stream(filter))).collect(),
-            unfiltered: stream(&Filter::Expression("*".to_owned())),
+            subscribed: subscribed.collect(),
+            unfiltered: stream(&config.retry_topic(), &Filter::Expression("*".to_owned())),
         }
     }
 
@@ -67,10 +67,11 @@ mod tests {
         let same = [
             config().subscribe_tags("t", ["b", "a"]),
             tags().subscribe("other", "c").retries(false),
-            tags().key(KeyFrom::default()).unreadable(Unreadable::AsStored),
+            tags().key(KeyFrom::ShardingKeyOrKeys).unreadable(Unreadable::AsStored),
+            tags().subscribe("other", "c").topic_key("other", KeyFrom::Keys),
         ];
         let stored = Stream(xxh3_64(b"TAG a||b\0sharding_key_or_keys\0false"));
-        assert_eq!(same.map(stream), [stored; 3]);
+        assert_eq!(same.map(stream), [stored; 4]);
         let different = [
             tags(),
             config().subscribe("t", "a"),
@@ -78,6 +79,7 @@ mod tests {
             config().subscribe_sql("t", "a"),
             config().subscribe_sql("t", "a > 1"),
             tags().key(KeyFrom::Keys),
+            tags().topic_key("t", KeyFrom::FirstKey),
             tags().unreadable(Unreadable::Skip),
         ]
         .map(stream);

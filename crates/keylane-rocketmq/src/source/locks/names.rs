@@ -71,6 +71,11 @@ impl LockNames {
         self.get(address).unwrap_or(&self.unique)
     }
 
+    /// Returns the name for [probes](super::probes), which no other lock has.
+    pub(crate) fn for_probe(&self) -> String {
+        format!("{}-probe", self.unique)
+    }
+
     /// Decides the name from a broker's member list. Returns an error if it cannot be decided yet.
     pub(crate) fn decide(
         &mut self,

@@ -26,14 +26,15 @@ use crate::Error;
 use crate::source::Member;
 use crate::source::inbox::Incoming;
 use crate::wire::body::MessageQueue;
-use crate::wire::{reply, request};
+use crate::wire::reply;
+use crate::wire::request::{self, Scope};
 
 pub(crate) struct LockRequest {
-    address: String,
-    queues: Vec<QueueId>,
+    pub(super) address: String,
+    pub(super) queues: Vec<QueueId>,
     /// The engine's tag for the request. `None` if the source is restoring the locks on its own.
-    tag: Option<LockTag>,
-    sent: Instant,
+    pub(super) tag: Option<LockTag>,
+    pub(super) sent: Instant,
 }
 
 /// Queues by the name and address of their broker.
@@ -71,17 +72,25 @@ impl Member {
 
     fn acquire(&mut self, queues: Vec<QueueId>, tag: LockTag, now: Instant) {
         let mut batches = Batches::default();
+        let mut to_probe = Batches::default();
+        self.locks.recent_unlocks.expire(self.config.lock_lease, now);
         for queue in queues {
             if !self.locks.table.start_request(queue, tag) {
                 continue; // Requested again once its release has completed.
             }
             match self.lock_address(queue, now) {
+                Ok(address) if self.locks.recent_unlocks.contains(queue) => {
+                    to_probe.add(address, queue);
+                }
                 Ok(address) => batches.add(address, queue),
                 Err(error) => self.report_lock(queue, Some(tag), now, Err(error)),
             }
         }
         for (address, queues) in batches.into_requests() {
             self.send_lock(LockRequest { address, queues, tag: Some(tag), sent: now });
+        }
+        for (address, queues) in to_probe.into_requests() {
+            self.send_probe(LockRequest { address, queues, tag: Some(tag), sent: now });
         }
     }
 
@@ -133,17 +142,17 @@ impl Member {
         }
         if error.is_some() {
             self.offsets.handle_connection_loss();
-            self.clear_windows(|other, _| other.broker() == queue.broker());
+            self.handle_disruption(|other, _| other.broker() == queue.broker());
         } else {
             self.restore_where(now, |other, _| other.broker() == queue.broker());
         }
     }
 
-    fn send_lock(&mut self, request: LockRequest) {
+    pub(super) fn send_lock(&mut self, request: LockRequest) {
         let Some(name) = self.locks.names.get(&request.address) else {
             return self.await_name(request);
         };
-        let lock = request::lock(&self.config.group, name, &request.queues);
+        let lock = request::lock(&self.config.group, name, &request.queues, Scope::Replicas);
         let outbox = self.outbox.clone();
         self.client.ask(&request.address.clone(), lock, reply::locked, move |answer| {
             let _ = outbox.send(Incoming::Locked { request, answer });
@@ -264,7 +273,7 @@ impl Member {
         let timeout = self.config.call_timeout.max(self.config.lock_lease);
         for (address, queues) in batches.into_requests() {
             let name = self.locks.names.for_release(&address);
-            let request = request::unlock(&self.config.group, name, &queues);
+            let request = request::unlock(&self.config.group, name, &queues, Scope::Replicas);
             let outbox = self.outbox.clone();
             self.client.ask_within(timeout, &address, request, reply::done, move |answer| {
                 let _ = outbox.send(Incoming::Unlocked { queues, answer });
@@ -278,6 +287,9 @@ impl Member {
         answer: Result<(), Error>,
         now: Instant,
     ) {
+        if answer.is_ok() {
+            self.locks.recent_unlocks.insert(&queues, now);
+        }
         if let Err(error) = answer {
             // A hung broker serves the unlock when it resumes, even from a closed connection.
             if error.is_unanswered()

@@ -11,16 +11,21 @@
 //!   wrote it back. To limit that risk, the offset must be within 1% of the end. A broker that lost
 //!   its tail in a crash reuses those offsets, so consumption resumes at the first message stored
 //!   since the broker started. A queue that two masters have written to is replayed. So is a queue
-//!   behind a proxy, because a proxy does not forward the request for the broker's start time.
+//!   behind a proxy, because a proxy does not forward the request for the broker's start time, and
+//!   one that has no message from before that time, because then no crash explains the offset.
+//!
+//! A queue that has refilled its offsets is examined by the first rule, with its lost
+//! [witness](crate::source::fetch::witness) as the message that was read.
 
 use std::time::Duration;
 
-use keylane_source::{Position, QueueId, ResetCause, SourceEvent};
+use keylane_source::{Offset, Position, QueueId, ResetCause, SourceEvent};
 
 use crate::Error;
 use crate::client::Client;
 use crate::source::Member;
 use crate::source::fetch::decode::{MasterId, reset_to};
+use crate::source::fetch::witness::Divergence;
 use crate::source::inbox::Incoming;
 use crate::source::queue::{Generation, History};
 use crate::wire::code::response;
@@ -32,8 +37,9 @@ const DELETES_OFFSETS_SINCE: u32 = 5;
 /// needed because a broker that has just recovered may be slow.
 const RETRIES: u32 = 20;
 const BACKOFF: Duration = Duration::from_millis(250);
+const RECREATED: ResetCause = ResetCause::Recreated { begin: Offset::ZERO };
 
-/// A queue whose position is past its end.
+/// A queue whose position is past the end of the messages that it has kept.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PastEnd {
     queue: QueueId,
@@ -42,6 +48,8 @@ pub(crate) struct PastEnd {
     asked: Position,
     begin: Position,
     end: Position,
+    /// Whether other messages have taken the lost offsets. `asked` is then the witness's offset.
+    is_refilled: bool,
 }
 
 /// The queues whose position is past the end, and for which the cause is still to be examined.
@@ -70,10 +78,34 @@ impl Member {
                 asked,
                 begin,
                 end,
+                is_refilled: false,
             });
         } else {
             self.reset(event);
         }
+    }
+
+    /// Determines where to resume in a queue that has reused its offsets, and reports that.
+    pub(crate) fn examine_divergence(&mut self, queue: QueueId, divergence: Divergence) {
+        let Some(known) = self.queues.get(&queue) else { return };
+        let Divergence { lost, begin, end } = divergence;
+        let Some(lost) = lost else {
+            return self.reset(SourceEvent::Reset { queue, cause: RECREATED });
+        };
+        let history = History {
+            was_in_range: true,
+            newest_ms: Some(lost.stored_ms),
+            master: Some(lost.master),
+        };
+        self.offsets.examinations.pending.push(PastEnd {
+            queue,
+            generation: known.generation(),
+            history,
+            asked: lost.offset,
+            begin,
+            end,
+            is_refilled: true,
+        });
     }
 
     pub(crate) fn start_examinations(&mut self) {
@@ -106,8 +138,8 @@ impl Member {
 
     pub(crate) fn handle_examination(&mut self, case: PastEnd, cause: Option<ResetCause>) {
         self.offsets.examinations.running -= 1;
-        let PastEnd { queue, generation, asked, begin, end, .. } = case;
-        match cause.unwrap_or(ResetCause::OutOfRange { asked, begin, end }) {
+        let PastEnd { queue, generation, .. } = case;
+        match cause.unwrap_or(case.without_evidence()) {
             ResetCause::Moved { to } => self.follow_reset(queue, to),
             cause
                 if self
@@ -131,6 +163,16 @@ fn is_transient(error: &Error) -> bool {
 }
 
 impl PastEnd {
+    /// Returns the cause to report if it is unknown which messages the queue has kept.
+    fn without_evidence(self) -> ResetCause {
+        let Self { asked, begin, end, .. } = self;
+        if self.is_refilled {
+            ResetCause::Truncated { to: begin }
+        } else {
+            ResetCause::OutOfRange { asked, begin, end }
+        }
+    }
+
     /// Determines where to resume. Returns `None` if the queue may have been recreated.
     fn examine(self, client: &Client, group: &str) -> Result<Option<ResetCause>, Error> {
         let Self { queue, history, asked, begin, end, .. } = self;
@@ -140,7 +182,9 @@ impl PastEnd {
             Some(ms) => (self.boundary(client, ms.saturating_add(1))?, vec![history.master]),
             None => (self.resume_stored_offset(client, group)?, Vec::new()),
         };
-        let Some(resume) = resume else { return Ok(None) };
+        let Some(resume) = resume else {
+            return Ok((self.is_refilled && begin == Position::ZERO).then_some(RECREATED));
+        };
         let first = masters.is_empty().then_some(begin);
         for from in first.into_iter().chain(Position::new(resume.get() - 1)) {
             let frame = self.pull_one(client, group, from)?;
@@ -150,7 +194,10 @@ impl PastEnd {
             masters.push(message::decode(frame.body, 0, true).messages.last().map(MasterId::of));
         }
         let is_one_master = matches!(masters[..], [Some(first), Some(last)] if first == last);
-        Ok(is_one_master.then_some(ResetCause::PastEnd { asked, begin, end, resume }))
+        Ok(is_one_master.then_some(match self.is_refilled {
+            true => ResetCause::Truncated { to: resume },
+            false => ResetCause::PastEnd { asked, begin, end, resume },
+        }))
     }
 
     fn resume_stored_offset(self, client: &Client, group: &str) -> Result<Option<Position>, Error> {
@@ -164,13 +211,12 @@ impl PastEnd {
         {
             return Ok(None);
         }
-        // If the running broker process stored every message, no offset was reused.
-        Ok(Some(self.boundary(client, broker.booted_ms)?.unwrap_or(end)))
+        self.boundary(client, broker.booted_ms)
     }
 
     /// Returns the position after the messages stored before `time_ms`, if there are any.
     fn boundary(self, client: &Client, time_ms: i64) -> Result<Option<Position>, Error> {
-        let found = client.search_offset(self.queue, time_ms)?.min(self.end);
+        let found = client.search_offset(self.queue, time_ms)?.min(self.end).min(self.asked);
         Ok((found > self.begin).then_some(found))
     }
 

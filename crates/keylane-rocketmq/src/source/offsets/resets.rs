@@ -1,5 +1,7 @@
 //! Follows an operator's reset of the group's offsets.
 
+use std::time::Instant;
+
 use keylane_source::{Position, QueueId, ResetCause, SourceEvent};
 
 use crate::source::Member;
@@ -9,6 +11,9 @@ impl Member {
     /// Reports a reset to the engine. The offset of an operator's reset is also stored at the
     /// broker, after any commit in flight.
     pub(crate) fn reset(&mut self, event: SourceEvent) {
+        if let SourceEvent::Reset { queue, .. } = &event {
+            self.fetcher.witnesses.forget(*queue, Instant::now());
+        }
         if let SourceEvent::Reset { queue, cause: ResetCause::Moved { to } } = &event {
             self.offsets.acknowledged.forget(*queue);
             self.offsets.acknowledged.looked_up(*queue, *to);

@@ -25,6 +25,7 @@ impl Member {
                 self.schedule(id);
             }
             to => {
+                self.fetcher.witnesses.forget(id, Instant::now());
                 queue.seek(generation);
                 self.offsets.seeks.insert(id, to);
                 self.request_seek(id);

@@ -35,7 +35,7 @@ impl Topology {
 /// The broker that the proxy forwards a request to.
 pub(super) fn target(request: &Frame) -> Option<String> {
     match request.code {
-        11 | 14 | 15 | 29..=31 | 36 => request.fields.get("bname").cloned(),
+        11 | 14 | 15 | 29..=32 | 36 => request.fields.get("bname").cloned(),
         310 | 320 => request.fields.get("n").cloned(),
         41 | 42 => request.json()["mqSet"][0]["brokerName"].as_str().map(Into::into),
         _ => None,
@@ -48,7 +48,7 @@ impl Shared {
             (Some(broker), _) => self.forward(&broker, connection, request.clone()),
             (None, 105) => name_server(&self.lock(), request),
             (None, 34 | 35 | 38 | 46 | 203) => self.answer(PROXY, connection, request)?,
-            (None, 11 | 14 | 15 | 29..=31 | 36 | 310 | 320) => return Some(Frame::answer(15)),
+            (None, 11 | 14 | 15 | 29..=32 | 36 | 310 | 320) => return Some(Frame::answer(15)),
             _ => return Some(Frame::answer(3)),
         };
         Some(response.with("MSG_REGION", "").with("TRACE_ON", false))

@@ -36,6 +36,7 @@ impl Shared {
                 None => Frame::answer(3),
             },
             29..=31 => broker.offset_of(request),
+            32 => broker.earliest_time(request),
             34 => broker.heartbeat(request, connection),
             35 => broker.unregister(request, connection),
             36 | 46 => Frame::answer(0),
@@ -96,7 +97,7 @@ pub(super) fn name_server(state: &State, request: &Frame) -> Frame {
     let (mut queues, mut brokers) = (Vec::new(), Vec::new());
     for (name, broker) in with_topic {
         let count = broker.topics.get(topic).map_or(1, Vec::len);
-        let perm = if broker.is_read_only { 4 } else { 6 };
+        let perm = 6 - 2 * u8::from(broker.is_read_only) - 4 * u8::from(broker.is_write_only);
         let address = &state.brokers.get(PROXY).unwrap_or(broker).address;
         queues.push(json!({"brokerName": name, "readQueueNums": count,
             "writeQueueNums": count, "perm": perm, "topicSysFlag": 0}));
@@ -106,7 +107,8 @@ pub(super) fn name_server(state: &State, request: &Frame) -> Frame {
     if queues.is_empty() {
         return Frame::answer(17);
     }
-    let route = json!({"queueDatas": queues, "brokerDatas": brokers, "filterServerTable": {}});
+    let route = json!({"queueDatas": queues, "brokerDatas": brokers, "filterServerTable": {},
+        "orderTopicConf": state.ordered_topics.get(topic)});
     Frame::answer(0).with_body(route.to_string())
 }
 
@@ -233,6 +235,12 @@ impl Broker {
         Frame::answer(0).with("offset", offset)
     }
 
+    fn earliest_time(&mut self, request: &Frame) -> Frame {
+        let queue = i32::try_from(request.number("queueId")).unwrap();
+        let first = self.log(&request.fields["topic"], queue).and_then(|log| log.get(log.first));
+        Frame::answer(0).with("timestamp", first.map_or(-1, |put| put.stored_ms))
+    }
+
     fn create_topic(&mut self, request: &Frame) -> Frame {
         let queues = usize::try_from(request.number("readQueueNums")).unwrap();
         let logs = self.topics.entry(request.fields["topic"].clone()).or_default();
@@ -311,7 +319,13 @@ impl Broker {
         Frame::answer(0).with_body(json!({"lockOKMQSet": granted}).to_string())
     }
 
-    fn unlock(&mut self, request: &Frame, name: &str) -> Frame {
+    pub(crate) fn unlock(&mut self, request: &Frame, name: &str) -> Frame {
+        if let Some(forwarded) = &mut self.forwarded_unlocks
+            && request.json()["onlyThisBroker"] == false
+        {
+            forwarded.push(Frame::request(42).with_body(request.body.clone()));
+            return Frame::answer(0);
+        }
         for (client, key, queue) in lock_requests(request) {
             if queue["brokerName"] == name
                 && self.locks.get(&key).is_some_and(|(holder, _)| *holder == client)

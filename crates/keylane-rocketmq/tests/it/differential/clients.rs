@@ -7,7 +7,7 @@ use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
 use keylane::{Consumer, Event, FailurePolicy, OrderlyStatus, StartFrom, listen};
-use keylane_rocketmq::{Allocation, Config, KeyFrom, RocketMqDeadLetters, RocketMqSource};
+use keylane_rocketmq::{Allocation, Config, RocketMqDeadLetters, RocketMqSource};
 
 use crate::apache;
 use crate::engine::until;
@@ -98,7 +98,6 @@ fn keylane(
 ) -> Consumer {
     let allocation = if options.by_circle { Allocation::ByCircle } else { Allocation::Averagely };
     let config = Config::new([&real.server], &real.group)
-        .key(KeyFrom::ShardingKeyOrQueue)
         .allocation(allocation)
         .call_timeout(Duration::from_secs(30))
         .route_every(Duration::from_secs(1));

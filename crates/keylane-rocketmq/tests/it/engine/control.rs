@@ -11,7 +11,7 @@ use crate::real::until_readable;
 fn seeks_are_committed_and_a_backfill_stops_despite_an_empty_queue() {
     let Some(stage) = Stage::shared("seeks_are_committed", 2, Scope::key()) else { return };
     let mut filler = Filler::new(&stage, 1);
-    filler.put(0, &vec![Outgoing::new("body").key("key"); 50]);
+    filler.put(0, &vec![Outgoing::new("body").sharding_key("key"); 50]);
     let queue = stage.queues[0];
     until_readable(&stage.client, queue, 50);
     let builder = || Consumer::builder(RocketMqSource::new(stage.config()).unwrap());

@@ -152,7 +152,8 @@ fn produce(stage: &Stage, ledger: &Mutex<Ledger>, stopped: &mpsc::Receiver<()>) 
             continue;
         }
         let (first, queue) = batches.next().unwrap();
-        let message = |number: u64| Outgoing::new(number.to_string()).key(queue.to_string());
+        let message =
+            |number: u64| Outgoing::new(number.to_string()).sharding_key(queue.to_string());
         let batch: Vec<Outgoing> = (first..first + 10).map(message).collect();
         let receipt = stage.client.send_batch_with_receipt(*queue, &batch);
         if receipt.is_ok_and(|receipt| receipt.durability == Durability::AsConfigured) {

@@ -65,7 +65,7 @@ fn orderly_retries_past_the_limit_end_in_the_dead_letter_topic() {
                 n => n.to_string(),
             };
             let messages: Vec<Outgoing> = (0..100)
-                .map(|n| Outgoing::new(body(n)).key(format!("key-{index}-{}", n % 10)))
+                .map(|n| Outgoing::new(body(n)).sharding_key(format!("key-{index}-{}", n % 10)))
                 .collect();
             stage.recorder.produced_range(*queue, Offset::ZERO, at(100));
             stage.client.send_batch(*queue, &messages).unwrap();
@@ -133,7 +133,7 @@ fn three_hundred_thousand_flights_by_tail_number() {
         let queue = ["EWR", "JFK", "LGA"].iter().position(|origin| *origin == &row[1]).unwrap();
         let body = row.iter().collect::<Vec<_>>().join(",");
         // An empty tail number leaves the message without a key.
-        queues[queue].push(Outgoing::new(body).key(&row[2]));
+        queues[queue].push(Outgoing::new(body).sharding_key(&row[2]));
     }
     let ends = queues.each_ref().map(|messages| messages.len() as u64);
     assert_eq!(ends.iter().sum::<u64>(), FLIGHTS as u64);

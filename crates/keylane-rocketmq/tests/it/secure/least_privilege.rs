@@ -41,7 +41,7 @@ fn start(builder: ConsumerBuilder<RocketMqSource>) -> Consumer {
 /// Sends five messages to each queue.
 fn fill(real: &Real, payload: &'static str) {
     for queue in real.route.readable() {
-        real.send(*queue, &vec![Outgoing::new(payload).key(queue.to_string()); 5]);
+        real.send(*queue, &vec![Outgoing::new(payload).sharding_key(queue.to_string()); 5]);
     }
 }
 

@@ -41,7 +41,7 @@ impl Source for SmallCommits {
     fn waker(&self) -> SourceWaker {
         self.0.waker()
     }
-    fn default_order(&self) -> Option<std::sync::Arc<dyn keylane_source::DefaultOrder>> {
+    fn default_order(&self) -> Option<Arc<dyn keylane_source::DefaultOrder>> {
         self.0.default_order()
     }
     fn metadata_max(&self) -> usize {
@@ -121,15 +121,26 @@ fn a_list_by_key_skips_nothing_after_the_key_has_changed() {
         let before = if was_service { of_service } else { of_crate }(&backlog, KeyFrom::Keys);
         assert_eq!([backlog.run(&before, true), backlog.run(&before, true)], [PAIRS, 0]);
         assert_eq!(backlog.is_listed_for_0_1_7(), was_service);
-        let after = if is_service { of_service } else { of_crate }(&backlog, KeyFrom::default());
+        let after =
+            if is_service { of_service } else { of_crate }(&backlog, KeyFrom::ShardingKeyOrKeys);
         assert_eq!(backlog.run(&after, false), 2 * PAIRS + 3);
+    }
+}
+
+/// `ShardingKeyOrKeys` was the default of release 0.1.11.
+#[test]
+fn a_list_by_keys_stays_readable_when_the_queues_order_becomes_the_default() {
+    for of in [Backlog::of_crate, Backlog::of_service] {
+        let backlog = Backlog::new(PAIRS, "");
+        assert_eq!(backlog.run(&of(&backlog, KeyFrom::ShardingKeyOrKeys), true), PAIRS);
+        assert_eq!(backlog.run(&of(&backlog, KeyFrom::default()), false), PAIRS + 1);
     }
 }
 
 #[test]
 fn a_service_discards_a_list_of_0_1_7_once_if_it_covers_a_changed_key() {
     let backlog = Backlog::new(PAIRS - 1, "go");
-    let [old, new] = [KeyFrom::Keys, KeyFrom::default()].map(|key| backlog.of_service(key));
+    let [old, new] = [KeyFrom::Keys, KeyFrom::ShardingKeyOrKeys].map(|key| backlog.of_service(key));
     assert_eq!([&old, &new, &new].map(|it| backlog.run(it, true)), [PAIRS, PAIRS + 2, 0]);
     assert!(!backlog.is_listed_for_0_1_7());
 }
@@ -137,7 +148,7 @@ fn a_service_discards_a_list_of_0_1_7_once_if_it_covers_a_changed_key() {
 #[test]
 fn a_service_exchanges_lists_with_0_1_7_until_a_key_changes() {
     let backlog = Backlog::new(PAIRS / 2, "stuck");
-    let [old, new] = [KeyFrom::Keys, KeyFrom::default()].map(|key| backlog.of_service(key));
+    let [old, new] = [KeyFrom::Keys, KeyFrom::ShardingKeyOrKeys].map(|key| backlog.of_service(key));
     assert_eq!([&old, &new].map(|it| backlog.run(it, true)), [PAIRS, 0]);
     assert!(backlog.is_listed_for_0_1_7());
     backlog.0.put("a", "t", 0, Put::new("m").with("KEYS", "event").with("SHARDING_KEY", "fine"));

@@ -11,7 +11,7 @@ const MESSAGES: u64 = 6_000;
 fn a_join_and_a_stop_repeat_none_of_thousands_of_finished_ranges() {
     let cluster = Cluster::start(&["a"]);
     cluster.topic("a", "t", 1);
-    let put = |key: &str| cluster.put("a", "t", 0, Put::new("m").with("KEYS", key));
+    let put = |key: &str| cluster.put("a", "t", 0, Put::new("m").with("__SHARDINGKEY", key));
     for number in 0..MESSAGES {
         put(&if number % 2 == 0 { format!("stuck-{number}") } else { "fine".to_owned() });
     }

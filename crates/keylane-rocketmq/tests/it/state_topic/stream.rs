@@ -4,9 +4,13 @@ use keylane_rocketmq::KeyFrom;
 
 use super::*;
 
+fn keyed(key: &str) -> Outgoing {
+    Outgoing::new("m").key(key).sharding_key(key)
+}
+
 /// Runs a member up to a new message, and returns the offsets below 8 that it has handled.
 fn handled(client: &Client, queue: QueueId, config: Config) -> Vec<u64> {
-    let last = client.send(queue, &Outgoing::new("m").key("fine").tag("paid")).unwrap().offset;
+    let last = client.send(queue, &keyed("fine").tag("paid")).unwrap().offset;
     let group = Group { client: client.clone(), queues: Vec::new(), calls: Arc::default() };
     let member = group.start(&config);
     until_so("it has caught up", || group.calls.lock().unwrap().contains_key(&(queue, last.get())));
@@ -17,7 +21,7 @@ fn handled(client: &Client, queue: QueueId, config: Config) -> Vec<u64> {
 
 fn change_filter_and_key(client: &Client, queue: QueueId, config: &Config) {
     for offset in 0..8 {
-        let message = Outgoing::new("m").key(if offset == STUCK { "stuck" } else { "fine" });
+        let message = keyed(if offset == STUCK { "stuck" } else { "fine" });
         client
             .send(queue, &message.tag(if offset % 2 == 0 { "paid" } else { "refunded" }))
             .unwrap();

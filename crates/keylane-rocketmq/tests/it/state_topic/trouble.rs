@@ -31,7 +31,7 @@ impl Rig {
 
     fn catch_up(&self) {
         let key = format!("fine-{}", queue("a", 0));
-        let last = self.cluster.put("a", "t", 0, Put::new("m").with("KEYS", &key));
+        let last = self.cluster.put("a", "t", 0, Put::new("m").with("__SHARDINGKEY", &key));
         let last = (queue("a", 0), last.unsigned_abs());
         until_so("it has caught up", || self.group.calls.lock().unwrap().contains_key(&last));
     }
@@ -281,7 +281,7 @@ fn a_close_stores_the_offset_of_a_commit_whose_record_fails() {
 fn a_stop_reports_the_repeats_of_a_list_that_the_source_has_left_out() {
     let cluster = member::cluster(1);
     for (key, tag) in [("fine", "x"), ("fine", "x"), ("stuck", "x"), ("fine", "x"), ("fine", "y")] {
-        cluster.put("a", "t", 0, Put::new("m").with("KEYS", key).with("TAGS", tag));
+        cluster.put("a", "t", 0, Put::new("m").with("__SHARDINGKEY", key).with("TAGS", tag));
     }
     // The last message is filtered out, and cannot be read as the list's witness.
     cluster.trap(|_, code, it| {

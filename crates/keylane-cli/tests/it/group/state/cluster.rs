@@ -155,6 +155,7 @@ impl Cluster {
             false => vec![
                 ("ROCKETMQ__SERVERS", servers),
                 ("ROCKETMQ__CLIENT_ID", name),
+                ("ROCKETMQ__KEY", "sharding_key_or_keys"),
                 ("ROCKETMQ__TAGS", if self.has_filter { "hook" } else { "" }),
             ],
         };

@@ -35,7 +35,7 @@ fn answer(code: i32, next: i64, messages: &[Written]) -> Frame {
 
 fn reading(tags: &[&'static str]) -> Decoder {
     let tags = tags.iter().map(|tag| Bytes::from_static(tag.as_bytes())).collect();
-    Decoder { key: KeyFrom::default(), tags, has_sql: false, unreadable: Unreadable::Stop }
+    Decoder { keys: KeyRules::default(), tags, has_sql: false, unreadable: Unreadable::Stop }
 }
 
 fn found(frame: &Frame, asked: u64, gaps: Gaps) -> Found {

@@ -6,11 +6,12 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 use keylane_source::{Fetch, Position, QueueId};
 
+use crate::Unreadable;
+use crate::key::KeyRules;
 use crate::source::fetch::decode::Decoder;
 use crate::wire::code::response;
 use crate::wire::message::written::Written;
 use crate::wire::{Frame, compression};
-use crate::{KeyFrom, Unreadable};
 
 /// How many offsets one pull scans at most.
 const SCAN_MAX: usize = 40;
@@ -65,7 +66,7 @@ impl Broker {
 
     pub(super) fn decoder(&self) -> Decoder {
         let tags = if self.is_filtered { ["wanted".into()].into() } else { HashSet::new() };
-        Decoder { key: KeyFrom::default(), tags, has_sql: false, unreadable: Unreadable::Stop }
+        Decoder { keys: KeyRules::default(), tags, has_sql: false, unreadable: Unreadable::Stop }
     }
 
     pub(super) fn term(&self) -> usize {

@@ -86,7 +86,8 @@ impl Brokers for RocketMq {
     fn send(&self, batches: &[(QueueId, Vec<String>)], payload: &[u8]) -> Ended {
         let message = Outgoing::new(Bytes::copy_from_slice(payload));
         for (queue, keys) in batches {
-            let batch: Vec<_> = keys.iter().map(|key| message.clone().key(key)).collect();
+            let batch: Vec<_> =
+                keys.iter().map(|key| message.clone().key(key).sharding_key(key)).collect();
             let send = || self.0.client().send_batch(*queue, &batch);
             // A request can time out on a busy machine. If it was stored nevertheless, the queue
             // gets a further message, and its later waits are understated by one interval.
