@@ -13,9 +13,7 @@ fn main() -> anyhow::Result<()> {
     env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
     let config = Config::new(["localhost:9876"], "billing")
         .subscribe("orders", "*")
-        // Without a sharding key, a queue runs one call at a time, as in Java. If KEYS holds the
-        // entity's id, such as an order number, `KeyFrom::Keys` runs its keys in parallel.
-        .key(KeyFrom::ShardingKeyOrQueue)
+        .key(KeyFrom::Keys) // KEYS holds the entity's id, such as an order number.
         .state_topic("billing-state"); // Stores what is finished, so a deploy repeats nothing.
     let source = RocketMqSource::new(config)?;
     let consumer = Consumer::builder(source).shards(64).start(listen::handler(bill))?;
