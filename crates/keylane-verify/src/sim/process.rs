@@ -267,6 +267,22 @@ impl Process {
             super::flow::change_limits(self.source_loop.flow(), &self.world);
             self.change_rules(&self.world);
         }
+        if actor == Actor::Source {
+            self.release_unroutable();
+        }
+    }
+
+    /// Lifts the budget once the faults have ended, because more messages may be unroutable than it
+    /// admits.
+    fn release_unroutable(&self) {
+        let world = self.world.lock();
+        let applies =
+            world.calm && world.plan.routes && world.plan.options.flow.dead_letter_budget.is_some();
+        drop(world);
+        let waits = |cell: &Arc<ShardCell>| cell.shard.lock().has_unroutable_over_budget();
+        if applies && self.source_loop.shards().iter().any(waits) {
+            _ = self.source_loop.lift_budget();
+        }
     }
 
     /// Returns how often the circuit breaker has opened, if it is open now.

@@ -198,6 +198,10 @@ impl Plan {
     /// Gives a process its tenant function.
     pub(super) fn give_tenants(&self, member: MemberId, config: &mut Config) {
         let tenancy = self.tenancy;
+        if tenancy.tenants > 0 && config.failure.gives_up() {
+            // Tenants need a time limit. No run reaches this one.
+            config.failure.give_up_after.get_or_insert(1_000_000 * SECOND);
+        }
         let function = move |message: &Message| match tenancy.of(member, message) {
             Some(tenant) => Ok(Some(name(tenant))),
             None => Err("no tenant".into()),

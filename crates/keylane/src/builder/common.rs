@@ -132,7 +132,8 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     ///
     /// Any earlier stop, such as on a signal, is an [error](Error::is_interrupted). The result is
     /// also an error if a queue has failed, if no topic matches the subscription, or if
-    /// only failing messages have kept the circuit breaker open for `stall_after`. An orderly
+    /// only failing messages have kept the circuit breaker open or the dead-letter budget empty for
+    /// `stall_after`. An orderly
     /// listener without auto-commit has to commit its last messages, or the consumer keeps waiting:
     /// [`Consumer::holding`] lists them.
     ///

@@ -253,15 +253,21 @@ fn a_linger_gathers_what_comes_one_by_one() {
 fn a_stuck_queue_leaves_the_others_their_share() {
     let rig = Rig::with_queues(2);
     let (latch, listener) = first_waits(&rig);
-    rig.produce_all(q(0), (0..1_000).map(|_| "0"));
-    let builder = rig.builder().shards(2).hasher(by_number).in_flight_max(100).fetch_max(100);
+    rig.produce_all(q(0), (0..1_000).map(|n| (2 * n).to_string()));
+    let builder = rig
+        .builder()
+        .shards(2)
+        .pin_shards(true)
+        .hasher(by_number)
+        .in_flight_max(100)
+        .fetch_max(100);
     let consumer = builder.start(listener).unwrap();
     latch.wait_for_arrivals(1);
     eventually("backpressure", || consumer.metrics().queues[0].paused);
     // A quarter of the budget stays reserved for queue 1, and queue 0 fetches nothing further.
     let metrics = consumer.metrics();
     assert_eq!((metrics.queues[0].in_flight, metrics.queues[0].backlog), (75, 25));
-    rig.produce_all(q(1), (0..1_000).map(|_| "1"));
+    rig.produce_all(q(1), (0..1_000).map(|n| (2 * n + 1).to_string()));
     rig.wait_for_commit(q(1), 1_000);
     latch.open();
     rig.wait_for_commit(q(0), 1_000);
@@ -276,8 +282,8 @@ fn a_stuck_queue_leaves_the_others_their_share() {
 fn a_queue_has_a_bound_of_its_own() {
     let rig = Rig::with_queues(2);
     let (latch, listener) = first_waits(&rig);
-    rig.produce_all(q(0), (0..100).map(|_| "0"));
-    let builder = rig.builder().shards(2).hasher(by_number).queue_in_flight_max(7);
+    rig.produce_all(q(0), (0..100).map(|n| (2 * n).to_string()));
+    let builder = rig.builder().shards(2).pin_shards(true).hasher(by_number).queue_in_flight_max(7);
     let consumer = builder.start(listener).unwrap();
     latch.wait_for_arrivals(1);
     eventually("its bound is reached", || consumer.metrics().queues[0].paused);
@@ -373,7 +379,7 @@ fn a_fetch_that_overlaps_the_backlog_is_recognised_too() {
 fn a_fetch_may_be_larger_than_asked_for() {
     let rig = Rig::with_queues(1);
     rig.script.ignore_limits(q(0), true);
-    rig.produce_all(q(0), (0..5_000).map(|n| (n % 50).to_string()));
+    rig.produce_all(q(0), (0..5_000).map(|n| n.to_string()));
     let builder = rig.builder().fetch_max(1).in_flight_max(64).channel_capacity(4);
     let consumer = builder.start(rig.done()).unwrap();
     rig.wait_for_commit(q(0), 5_000);

@@ -270,7 +270,8 @@ fn a_new_message_is_probed_first_and_lets_the_poison_be_skipped() {
     });
     let builder = rig.builder().shards(16).pin_shards(true).hasher(by_number).concurrency_limit(1);
     let breaker = CircuitBreaker::default().failures(2).probe_interval(MS);
-    let consumer = builder.failure(skip_after(2)).circuit_breaker(breaker).start(listener).unwrap();
+    let builder = builder.circuit_breaker(breaker).dead_letter_budget(None);
+    let consumer = builder.failure(skip_after(2)).start(listener).unwrap();
     rig.calls.wait_for_len(101);
     // The shard that probed before this one is last in the queue.
     rig.produce(q(0), (64 + rig.calls.all()[99].shard).to_string());
@@ -302,12 +303,10 @@ fn invalid_values_name_their_option_and_range() {
         assert!(error.contains(option) && error.contains(allowed), "{error}");
     }
     let consumer = new().concurrency_limit(2).start(rig.done()).unwrap();
-    let plain = Rig::new().builder().start(rig.done()).unwrap();
     for (result, text) in [
         (consumer.set_concurrency_limit(Some(0)), "concurrency_limit is 0; allowed: 1..=4"),
         (consumer.set_rate_limit(Some(Rate::per_second(-1))), "rate_limit.per_second is -1"),
         (consumer.set_key_rate_limit(Some(only_burst(0))), "key_rate_limit.burst is 0"),
-        (plain.set_concurrency_limit(Some(1)), "flow control is off"),
     ] {
         let error = result.unwrap_err();
         assert!(error.is_config() && error.to_string().contains(text), "{error}");

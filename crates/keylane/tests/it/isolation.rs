@@ -57,7 +57,7 @@ fn a_queue_assigned_after_a_stuck_key_gets_its_share() {
 }
 
 #[test]
-fn an_explicit_limit_counts_parked_messages_and_the_blocking_is_visible() {
+fn blocking_by_a_key_whose_backlog_fills_the_memory_is_visible() {
     let script = Script::new();
     script.append(q(0), (0..9_000).map(|at| Message::new(q(0), offset(at)).with_key("row")));
     script.assign(q(0));
@@ -71,13 +71,15 @@ fn an_explicit_limit_counts_parked_messages_and_the_blocking_is_visible() {
         }
         Ok(Outcome::Done)
     });
-    let builder = Consumer::builder(script.source()).in_flight_max(1_000).observer(events.clone());
+    let builder = Consumer::builder(script.source())
+        .in_flight_max(1_000)
+        .in_flight_bytes_max(200_000)
+        .observer(events.clone());
     let consumer = builder.route_by(|_| Ok(Some("café".into()))).start(listener).unwrap();
     let event = events.wait_for("it", |it| matches!(it, Event::Held { by: HeldBy::Key, .. }));
     assert!(event.to_string().contains("key \"café\""), "{event}");
     eventually("the true wait", || consumer.metrics().hand_off.max >= SECOND);
     let metrics = consumer.metrics();
-    assert_eq!(metrics.in_flight_max, 1_000);
     assert!(metrics.shards.iter().any(|shard| shard.waiting > 500));
     assert_eq!(metrics.hot_keys[0].key.bytes(), Some("café".as_bytes()));
     assert_eq!(problems(&consumer), [""; 0], "a key that advances is no standstill");
@@ -90,10 +92,8 @@ fn an_explicit_limit_counts_parked_messages_and_the_blocking_is_visible() {
 }
 
 #[test]
-fn the_default_span_extends_only_where_metadata_covers_it() {
-    for (metadata, explicit, expected) in
-        [(4_096, false, 110_000), (0, false, 100_000), (4_096, true, 100_000)]
-    {
+fn the_span_extends_only_where_metadata_covers_it() {
+    for (metadata, expected) in [(4_096, 110_000), (0, 100_000)] {
         let (script, events) = (Script::new(), Events::default());
         script.keep_metadata(metadata);
         let key = |at: u64| if at == 0 { "poison" } else { "healthy" };
@@ -102,7 +102,6 @@ fn the_default_span_extends_only_where_metadata_covers_it() {
         script.assign(q(0));
         let builder =
             Consumer::builder(script.source()).failure(no_retry()).observer(events.clone());
-        let builder = if explicit { builder.span_max(100_000) } else { builder };
         let listener = listen::each(|message, _| {
             Ok(if message.offset().get() == 0 { Outcome::Retry } else { Outcome::Done })
         });
@@ -176,7 +175,13 @@ fn blocking_by_many_slow_keys_raises_an_event() {
         std::thread::park_timeout(50 * MS);
         Ok(Outcome::Done)
     });
-    let consumer = rig.builder().shards(32).in_flight_max(2_000).start(listener).unwrap();
+    let consumer = rig
+        .builder()
+        .shards(32)
+        .in_flight_max(2_000)
+        .in_flight_bytes_max(500_000)
+        .start(listener)
+        .unwrap();
     rig.events.wait_for("it", |it| matches!(it, Event::Held { by: HeldBy::Key, .. }));
     consumer.stop(PATIENCE).unwrap();
 }

@@ -21,12 +21,14 @@ mod control;
 mod crashes;
 mod dead_letters;
 mod default_order;
+mod defaults;
 mod delayed;
 mod deprecated;
 mod ending;
 mod flow;
 #[cfg(feature = "tokio")]
 mod futures;
+mod giving_up;
 mod handlers;
 mod handover;
 mod health;

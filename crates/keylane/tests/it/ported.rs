@@ -33,22 +33,6 @@ fn keys_that_never_get_a_commit_are_reported() {
 }
 
 #[test]
-fn an_orderly_listener_is_warned_about_batches_unless_batch_max_is_set() {
-    let count = |batch_max: Option<usize>, kind: Kind| {
-        let rig = Rig::with_queues(1);
-        let builder = match batch_max {
-            Some(messages) => rig.builder().batch_max(messages),
-            None => rig.builder(),
-        };
-        let warnings = warnings_of(|| drop(kind.start(&rig, builder, |_| Step::Done)));
-        warnings.iter().filter(|line| line.contains("batch_max(1)")).count()
-    };
-    assert_eq!(count(None, Kind::Orderly), 1);
-    assert_eq!(count(Some(32), Kind::Orderly), 0);
-    assert_eq!(count(None, Kind::Batches), 0);
-}
-
-#[test]
 fn a_listener_that_never_commits_is_reported() {
     for mode in [Mode::QueueLocked, Mode::KeySharded] {
         let rig = Rig::in_mode(mode, Script::new(), 1);

@@ -175,7 +175,4 @@ fn invalid_rules_are_named_by_place_and_change_nothing() {
     }
     assert_eq!(consumer.rules(), for_key(Effect::Pause));
     consumer.stop(PATIENCE).unwrap();
-    let plain = builder().start(done()).unwrap();
-    assert!(plain.set_rules([]).unwrap_err().is_config());
-    plain.stop(PATIENCE).unwrap();
 }

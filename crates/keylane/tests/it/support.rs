@@ -13,7 +13,6 @@ mod letters;
 mod log;
 mod logged;
 mod rig;
-mod warnings;
 
 pub(crate) use keylane_testkit::wait::until as eventually;
 pub(crate) use kinds::{Delivery, Kind, Step, runtime};
@@ -22,7 +21,6 @@ pub(crate) use letters::{Letters, Plan};
 pub(crate) use log::{Events, Log};
 pub(crate) use logged::{Lines, logged_by};
 pub(crate) use rig::Rig;
-pub(crate) use warnings::warnings_of;
 
 /// How long a test waits for a condition before it fails.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);

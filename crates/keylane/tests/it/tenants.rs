@@ -96,7 +96,8 @@ fn a_quiet_tenant_passes_a_flood_whose_short_calls_start_to_hang() {
 fn an_outage_of_one_tenant_uses_no_attempts_and_stops_no_other() {
     for kind in Kind::ALL {
         let (rig, latch, letters) = (Rig::with_queues(1), Latch::new(), Letters::default());
-        let policy = FailurePolicy::default().backoff(MS, MS).attempts_max(2);
+        let policy =
+            FailurePolicy::default().backoff(MS, MS).attempts_max(2).give_up_after(600 * SECOND);
         let breaker = CircuitBreaker::default().failures(3).probe_interval(5 * MS);
         let builder = rig.builder().failure(policy).dead_letters(letters.clone());
         let (builder, is_up) = (builder.circuit_breaker(breaker).hide_keys(true), latch.clone());
@@ -125,7 +126,8 @@ fn an_outage_of_one_tenant_uses_no_attempts_and_stops_no_other() {
 fn a_poison_message_of_a_healthy_tenant_is_dead_lettered_with_its_labels() {
     let (rig, sink) =
         (Rig::with_queues(1), keylane_testkit::dead_letters::MemoryDeadLetters::new());
-    let policy = FailurePolicy::default().backoff(MS, MS).attempts_max(2);
+    let policy =
+        FailurePolicy::default().backoff(MS, MS).attempts_max(2).give_up_after(600 * SECOND);
     let builder = rig.builder().failure(policy).dead_letters(sink.clone()).tenants(by_prefix());
     let builder = builder.route_by(|message| Ok(message.key_bytes().map(|key| key.slice(1..))));
     rig.produce_all(q(0), keys("acme", 9));
@@ -228,20 +230,4 @@ fn tenants_need_keys_and_limits_in_range() {
     let tenants = by_prefix().limits(Limits::default().weight(0));
     let error = builder(Mode::KeySharded).tenants(tenants).check().unwrap_err();
     assert!(error.to_string().contains("limits.weight"), "{error}");
-}
-
-#[test]
-fn a_limit_of_attempts_alone_is_warned_of() {
-    let warnings = |policy: FailurePolicy, limits: Limits| {
-        let rig = Rig::new();
-        let policy = policy.then(keylane::Exhausted::Skip);
-        let builder = rig.builder().failure(policy).tenants(by_prefix().limits(limits));
-        let all = warnings_of(|| drop(builder.start(rig.done()).unwrap()));
-        all.iter().filter(|it| it.contains("give_up_after")).count()
-    };
-    let attempts = FailurePolicy::default().attempts_max(3);
-    let usual = Limits::default();
-    assert_eq!(warnings(attempts, usual), 1);
-    assert_eq!(warnings(attempts.give_up_after(60 * SECOND), usual), 0);
-    assert_eq!(warnings(attempts, usual.circuit_breaker(None)), 0);
 }

@@ -146,12 +146,13 @@ fn decode(key: &str) -> Outcome {
 }
 
 #[test]
-fn a_change_of_format_costs_one_burst_until_a_later_message_succeeds() {
+fn a_change_of_format_costs_one_burst_and_a_tenth_of_later_successes() {
     for via in ALL {
         let topic = Topic::new();
         topic.send("old", 200);
-        topic.send("bad", 200);
         let consumer = topic.start(via, |it| it, decode);
+        topic.await_commit(200);
+        topic.send("bad", 200);
         eventually("every call", || {
             let metrics = consumer.metrics();
             metrics.succeeded == 200 && metrics.delivered == 400 && metrics.dead_lettered == BURST
@@ -159,13 +160,13 @@ fn a_change_of_format_costs_one_burst_until_a_later_message_succeeds() {
         // A result that is still being settled could follow the success below, and need no retry.
         eventually("every result", || consumer.metrics().flow.over_budget >= 200 - BURST);
         let what = problem(&consumer, ProblemKind::DeadLetterBudget);
-        assert!(what.contains("not JSON") && what.contains("`dead_letter_budget`"), "{what}");
+        assert!(what.contains("not JSON") && what.contains("`dead_letter_budget.share`"), "{what}");
         assert_eq!(consumer.metrics().dead_lettered, BURST, "{via:?}");
-        topic.send("new", 1);
-        topic.await_commit(401);
+        topic.send("new", 1_805);
+        topic.await_commit(2_205);
         let metrics = consumer.metrics();
         let called_again = 200 - BURST;
-        let expected = (200, 401 + called_again);
+        let expected = (200, 2_205 + called_again);
         assert_eq!((metrics.dead_lettered, metrics.delivered), expected, "{via:?}");
         consumer.stop(PATIENCE).unwrap();
     }
@@ -216,12 +217,12 @@ fn a_pause_protects_a_malformed_message_that_waits() {
     topic.send("bad-waiting", 2);
     eventually("both wait", || consumer.metrics().flow.over_budget == 2);
     consumer.set_rules([Rule::new(Subject::key("bad-waiting/0"), Effect::Pause)]).unwrap();
-    topic.send("good", 1);
+    topic.send("good", 25);
     eventually("the other one", || consumer.metrics().dead_lettered > BURST);
     let_waiting_messages_be_checked();
     assert_eq!(consumer.metrics().dead_lettered, BURST + 1);
     consumer.set_rules([]).unwrap();
-    topic.await_commit(BURST + 3);
+    topic.await_commit(BURST + 27);
     consumer.stop(PATIENCE).unwrap();
 }
 
@@ -241,7 +242,7 @@ fn a_setting_or_no_budget_dead_letters_every_malformed_message() {
         _ => Ok(Outcome::Reject("HTTP 400".into())),
     });
     let builder = topic.builder(Mode::Concurrent).dead_letters(Letters::default());
-    let consumer = builder.start(listener).unwrap();
+    let consumer = builder.dead_letter_budget(None).start(listener).unwrap();
     topic.await_commit(100);
     assert_eq!(consumer.metrics().dead_lettered, 100);
     consumer.stop(PATIENCE).unwrap();
@@ -251,18 +252,11 @@ fn a_setting_or_no_budget_dead_letters_every_malformed_message() {
 fn a_queue_without_good_messages_is_judged_by_the_others_of_its_topic() {
     let topic = Topic::new();
     topic.script.assign(q(1));
-    let at = |queue, nth: u64, key: &str, timestamp| {
-        Message::new(queue, offset(nth))
-            .with_key(format!("{key}/{nth}"))
-            .with_payload("x")
-            .with_timestamp_ms(timestamp)
-    };
-    topic.script.append(q(0), (0..50).map(|nth| at(q(0), nth, "bad", 1_000)));
-    topic.script.append(q(1), [at(q(1), 0, "older", 999)]);
+    topic.send("bad", 50);
     let consumer = topic.start(Via::Each, |it| it, decode);
-    eventually("every call", || consumer.metrics().delivered == 51);
-    problem(&consumer, ProblemKind::DeadLetterBudget);
-    topic.script.append(q(1), [at(q(1), 1, "newer", 1_001)]);
+    eventually("every result", || consumer.metrics().flow.over_budget >= 50 - BURST);
+    let good = |nth| Message::new(q(1), offset(nth)).with_key(format!("good/{nth}"));
+    topic.script.append(q(1), (0..305).map(good));
     topic.await_commit(50);
     consumer.stop(PATIENCE).unwrap();
 }
@@ -356,16 +350,17 @@ fn throttled_keys_that_agree_hold_all_calls_until_a_release() {
 fn many_rejections_among_successes_block_no_key_and_are_a_problem() {
     for via in ALL {
         let topic = Topic::new();
-        topic.send("a", 500);
-        let outcome = |key: &str| match key.ends_with('0') {
-            true => Outcome::Reject("HTTP 400".to_owned()),
-            false => Outcome::Done,
-        };
+        topic.send("a", 1_000);
+        let outcome =
+            |key: &str| match key.ends_with("00") || key.ends_with("50") || key.ends_with("25") {
+                true => Outcome::Reject("HTTP 400".to_owned()),
+                false => Outcome::Done,
+            };
         let options =
             |it: Builder| it.dead_letter_budget(DeadLetterBudget::default()).batch_max(10);
         let consumer = topic.start(via, options, outcome);
-        topic.await_commit(500);
-        assert_eq!(consumer.metrics().dead_lettered, 50, "{via:?}");
+        topic.await_commit(1_000);
+        assert_eq!(consumer.metrics().dead_lettered, 29, "{via:?}");
         assert!(problem(&consumer, ProblemKind::Rejections).starts_with("20 of the last "));
         consumer.stop(PATIENCE).unwrap();
     }

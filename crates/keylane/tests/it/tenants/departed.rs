@@ -34,6 +34,7 @@ fn recovers_by_itself(tenants: Option<Tenants>, failure: fn() -> Outcome) {
     }
     let breaker = CircuitBreaker::default().failures(3).probe_interval(10 * MS);
     let builder = builder.shards(2).circuit_breaker(breaker).commit_interval(10 * MS);
+    let builder = builder.dead_letter_budget(keylane::DeadLetterBudget::default().burst(100));
     let consumer = builder.start(listener).unwrap();
     // Wait in steps, so that the time limit applies to progress and not to throughput.
     for step in (0..SPAN).step_by(10_000) {

@@ -38,7 +38,7 @@ fn a_short_outage_does_not_excuse_the_failures_that_follow_it() {
 #[test]
 fn a_short_outage_excuses_the_failures_within_it() {
     for kind in Kind::ALL {
-        let policy = FailurePolicy::default().attempts_max(1);
+        let policy = FailurePolicy::default().attempts_max(1).give_up_after(600 * SECOND);
         assert_eq!(dead_letters_after_a_short_outage(kind, policy, true), 0, "{kind:?}");
     }
 }

@@ -95,3 +95,10 @@ impl Shard {
         self.in_flight.epoch_of_letter(id)
     }
 }
+
+impl Shard {
+    pub(crate) fn has_unroutable_over_budget(&self) -> bool {
+        let mut waiting = self.lanes.iter().filter(|lane| lane.is_over_budget());
+        waiting.any(|lane| lane.first().is_some_and(|held| held.tag.claim().is_some()))
+    }
+}

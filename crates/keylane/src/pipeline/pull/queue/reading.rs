@@ -108,6 +108,11 @@ impl Reading {
         }
     }
 
+    /// Returns how many of the epoch's messages the source thread has seen finish.
+    pub(in crate::pipeline) fn finished(&self) -> u64 {
+        self.accounted.0
+    }
+
     /// Checks the inherited list against the routing, unless the evidence would be unreliable.
     pub(super) fn check_inherited_order(&mut self, cx: &StepContext<'_>) {
         // A replay stores outputs twice. Without `route_by`, that is too high a price for a change

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use keylane_source::{Source, SourceError, SourceStatus};
 
 use super::SourceLoop;
+use crate::pipeline::pull::queue::Queue;
 use crate::pipeline::shared::gate::GateState;
 
 /// How often `stop_at_end` checks whether all queues have reached their end.
@@ -32,6 +33,8 @@ pub(super) struct AtEnd {
     /// Since when the source has been unable to confirm the end.
     failing_since: Option<Instant>,
     is_reached: bool,
+    /// The number of finished messages, and when it last changed.
+    progress: Option<(u64, Instant)>,
 }
 
 /// The state of a member whose queues are all finished.
@@ -45,6 +48,15 @@ impl AtEnd {
     /// Returns whether the backfill is complete.
     pub(super) fn is_reached(&self) -> bool {
         self.is_reached
+    }
+
+    /// Records that a queue has not reached its end, and returns for how long no message has
+    /// finished.
+    fn record_unfinished(&mut self, finished: u64, now: Instant) -> Duration {
+        let unchanged = self.progress.filter(|(before, _)| *before == finished);
+        let since = unchanged.map_or(now, |(_, since)| since);
+        *self = Self { progress: Some((finished, since)), ..Self::default() };
+        now.saturating_duration_since(since)
     }
 
     /// Returns the result of the backfill, or `None` while it is undecided. `timeout` is how long
@@ -72,8 +84,11 @@ impl SourceLoop {
             return;
         }
         if !self.queues.iter_mut().all(|queue| queue.is_at_end().unwrap_or(true)) {
-            self.at_end = AtEnd::default();
-            if let Some(reason) = self.blocked_by_breaker(now) {
+            let readings = self.queues.iter().filter_map(Queue::reading);
+            let finished = readings.map(|reading| reading.finished()).sum();
+            let stalled_for = self.at_end.record_unfinished(finished, now);
+            let by_breaker = self.blocked_by_breaker(now);
+            if let Some(reason) = by_breaker.or_else(|| self.blocked_by_budget(stalled_for)) {
                 self.stop_incomplete(reason);
             }
             return;
@@ -101,14 +116,27 @@ impl SourceLoop {
         self.incomplete = Some(reason);
     }
 
+    /// Describes the keys that keep a backfill from ending because they wait for the dead-letter
+    /// budget, which no further success refills.
+    fn blocked_by_budget(&self, stalled_for: Duration) -> Option<String> {
+        if stalled_for < self.config.stall_after || self.shared.gate.state() != GateState::Open {
+            return None;
+        }
+        let has_calls =
+            self.shards.iter().any(|cell| cell.shard.lock().running_messages().next().is_some());
+        if has_calls {
+            return None;
+        }
+        Some(self.budget_problem()?.to_string())
+    }
+
     /// Describes the failing keys that keep a backfill from ending because the breaker is open. The
     /// failure policy does not apply while the breaker is open, and no further message is left to
     /// show whether the keys or the downstream service are at fault.
     fn blocked_by_breaker(&self, now: Instant) -> Option<String> {
         let (config, flow) = (&self.config, self.flow());
-        let gives_up = config.failure.limit().is_some() || config.failure.give_up_after.is_some();
         let expires = config.flow.breaker()?.open_time_max.is_some();
-        if !gives_up || expires || self.shared.gate.state() != GateState::Open {
+        if !config.failure.is_limited() || expires || self.shared.gate.state() != GateState::Open {
             return None;
         }
         let breaker =

@@ -224,16 +224,7 @@ impl SourceLoop {
             let letter = shard.overdue_letter(now, overdue.min(LETTER_OVERDUE));
             problems.extend(letter.map(problem(ProblemKind::Retry)));
         }
-        let over_budget = self.shards.iter().filter_map(|cell| cell.shard.lock().over_budget());
-        if let Some((keys, example)) = over_budget.reduce(|all, next| (all.0 + next.0, all.1)) {
-            let what = format!(
-                "the dead-letter budget is used up; fix the cause, or, if the messages themselves \
-                 are invalid, dead-letter them with {LIFT_BUDGET}, and raise \
-                 `dead_letter_budget.share` if so many are usual; \
-                 keys that keep retrying: {keys}, such as {example}"
-            );
-            problems.push(Problem::new(ProblemKind::DeadLetterBudget, None, what));
-        }
+        problems.extend(self.budget_problem());
         self.add_retry_problems(&mut problems);
         problems.extend(self.failing_keys_problem(now, overdue));
         // Add the problems of revoked queues last. If the list is truncated, it then keeps the
@@ -242,5 +233,16 @@ impl SourceLoop {
             .extend(self.queues.iter().filter_map(|queue| queue.handover_problem(now, overdue)));
         let ready = self.why_not_ready().is_none();
         Health { live: true, ready, source, source_for, problems }
+    }
+
+    pub(super) fn budget_problem(&self) -> Option<Problem> {
+        let over_budget = self.shards.iter().filter_map(|cell| cell.shard.lock().over_budget());
+        let (keys, example) = over_budget.reduce(|all, next| (all.0 + next.0, all.1))?;
+        let what = format!(
+            "the dead-letter budget is used up; fix the cause, or, if the messages themselves are \
+             invalid, dead-letter them with {LIFT_BUDGET}, and raise `dead_letter_budget.share` if \
+             so many are usual; keys that keep retrying: {keys}, such as {example}"
+        );
+        Some(Problem::new(ProblemKind::DeadLetterBudget, None, what))
     }
 }

@@ -22,11 +22,6 @@ fn send_live(topic: &Topic) {
     eventually("the live message", || topic.script.committed(q(1)) == Some(nth + 1));
 }
 
-/// Shortens the interval at which a topic's queues learn of each other's successes to 25 ms.
-fn sharing_often(builder: Builder) -> Builder {
-    builder.stall_after(50 * MS)
-}
-
 /// Returns a listener for which invalid keys are malformed, and all keys while the flag is set.
 fn with_fault() -> (Arc<AtomicBool>, impl Fn(&str) -> Outcome + Clone) {
     let flag = Arc::new(AtomicBool::new(false));
@@ -53,15 +48,15 @@ fn a_success_before_a_fault_does_not_lift_the_budget_of_a_lagging_queue() {
     for via in ALL {
         let (topic, (is_broken, listener)) = (Topic::new(), with_fault());
         topic.script.assign(q(1));
-        let consumer = topic.start(via, sharing_often, listener);
+        let consumer = topic.start(via, |builder| builder, listener);
         send_live(&topic);
-        let succeeded_at = now();
-        eventually("the first sharing of successes", || now() > succeeded_at + SECOND);
         is_broken.store(true, Ordering::Relaxed);
         send_backlog(&topic, "old", 0..1_000);
         assert_eq!(dead_letters_of_backlog(&consumer, 1_000), BURST, "{via:?}");
         is_broken.store(false, Ordering::Relaxed);
-        send_live(&topic);
+        for _ in 0..11 {
+            send_live(&topic);
+        }
         topic.await_commit(1_000);
         assert_eq!(consumer.metrics().dead_lettered, BURST, "{via:?}");
         consumer.stop(PATIENCE).unwrap();
@@ -69,26 +64,7 @@ fn a_success_before_a_fault_does_not_lift_the_budget_of_a_lagging_queue() {
 }
 
 #[test]
-fn one_success_clears_a_run_of_invalid_messages_but_not_a_later_fault() {
-    for via in ALL {
-        let (topic, (is_broken, listener)) = (Topic::new(), with_fault());
-        topic.script.assign(q(1));
-        let consumer = topic.start(via, sharing_often, listener);
-        send_backlog(&topic, "bad", 0..1_000);
-        assert_eq!(dead_letters_of_backlog(&consumer, 1_000), BURST, "{via:?}");
-        send_live(&topic);
-        topic.await_commit(1_000);
-        send_backlog(&topic, "good", 1_000..1_001);
-        topic.await_commit(1_001);
-        is_broken.store(true, Ordering::Relaxed);
-        send_backlog(&topic, "old", 1_001..2_000);
-        assert_eq!(dead_letters_of_backlog(&consumer, 1_999), 1_000 + BURST, "{via:?}");
-        consumer.stop(PATIENCE).unwrap();
-    }
-}
-
-#[test]
-fn frequent_malformed_messages_among_valid_ones_need_no_operator() {
+fn a_higher_share_admits_frequent_malformed_messages() {
     for via in ALL {
         let topic = Topic::new();
         let message = |nth: u64| {
@@ -96,7 +72,11 @@ fn frequent_malformed_messages_among_valid_ones_need_no_operator() {
             at(0, nth, format!("{prefix}/{}", nth % 200), 1_000)
         };
         topic.script.append(q(0), (0..6_000).map(message));
-        let consumer = topic.start(via, |it| it, decode);
+        let consumer = topic.start(
+            via,
+            |builder| builder.dead_letter_budget(DeadLetterBudget::default().share(1.0)),
+            decode,
+        );
         eventually("the backlog, beside live traffic", || {
             topic.send("live", 1);
             topic.script.committed(q(0)) >= Some(6_000)

@@ -80,7 +80,11 @@ fn it_also_frees_messages_that_are_out_of_retries() {
     topic.send("poison", 10);
     let policy = FailurePolicy::default().backoff(HOUR, HOUR).attempts_max(1);
     let budget = DeadLetterBudget::default().burst(2).interval(HOUR);
-    let builder = topic.builder(Mode::KeySharded).failure(policy).dead_letter_budget(budget);
+    let builder = topic
+        .builder(Mode::KeySharded)
+        .failure(policy)
+        .dead_letter_budget(budget)
+        .circuit_breaker(None);
     let listener = listen::each(|_, _| Ok(Outcome::Retry));
     let consumer = builder.dead_letters(Letters::default()).start(listener).unwrap();
     eventually("the waiting keys", || consumer.metrics().flow.over_budget == 8);
