@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use keylane::source::Source;
-use keylane::{BatchOutcome, CircuitBreaker, Consumer, DeadLetterBudget, DeadLetterSink};
+use keylane::{BatchOutcome, Consumer, DeadLetterSink};
 use keylane::{FailurePolicy, Message, listen};
 
 /// Starts a consumer that passes each batch to `store`.
@@ -22,8 +22,6 @@ pub fn consume(
         .batch_max(500)
         .call_timeout(Duration::from_secs(5)) // Below the statement timeout.
         .failure(FailurePolicy::default().give_up_after(Duration::from_secs(600)))
-        .circuit_breaker(CircuitBreaker::default()) // An outage dead-letters nothing.
-        .dead_letter_budget(DeadLetterBudget::default()) // A new message format dead-letters few.
         .dead_letters(sink)
         .start(listen::batch_handler(store))
 }

@@ -8,8 +8,7 @@ use axum::{Router, http::StatusCode, routing::get};
 use deadpool_postgres::tokio_postgres::{Config, NoTls, config::TargetSessionAttrs, types::Type};
 use deadpool_postgres::{Manager, Object, Pool};
 use keylane::kafka::{KafkaDeadLetters, KafkaProducer, KafkaSource};
-use keylane::{CircuitBreaker, Consumer, DeadLetterBudget, FailurePolicy};
-use keylane::{Message, Permanent, listen};
+use keylane::{Consumer, FailurePolicy, Message, Permanent, listen};
 use metrics_exporter_prometheus::PrometheusBuilder;
 
 /// The payload is `[id, state, version]` in JSON.
@@ -50,10 +49,8 @@ async fn main() -> Result<()> {
     let producer = KafkaProducer::builder(env("KAFKA")?).build()?;
     let consumer = Consumer::builder(source)
         .call_timeout(Duration::from_secs(20))
-        .circuit_breaker(CircuitBreaker::default()) // Probes an outage, and resumes right after it.
         .failure(FailurePolicy::default().give_up_after(Duration::from_secs(600)))
         .dead_letters(KafkaDeadLetters::new(producer, "orders-dead"))
-        .dead_letter_budget(DeadLetterBudget::default()) // Bounds the damage of a bad release.
         .start(listen::async_handler(pool.build()?, store).open_max(32))?;
     let (stopper, consumer) = (consumer.stopper(), Arc::new(consumer));
     ctrlc::set_handler(move || stopper.interrupt())?;

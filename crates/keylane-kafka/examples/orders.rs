@@ -10,7 +10,7 @@ use std::error::Error;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use keylane::{CircuitBreaker, Consumer, FailurePolicy, Outcome, listen};
+use keylane::{Consumer, FailurePolicy, Outcome, listen};
 use keylane_kafka::{KafkaDeadLetters, KafkaProducer, KafkaSource, Record};
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -27,8 +27,6 @@ fn main() -> Result<(), Box<dyn Error>> {
         Consumer::builder(KafkaSource::builder(&servers, "billing").subscribe(["orders"]).build()?)
             .shards(8)
             .failure(FailurePolicy::default().give_up_after(Duration::from_secs(600)))
-            .circuit_breaker(CircuitBreaker::default())
-            .dead_letter_budget(keylane::DeadLetterBudget::default())
             .dead_letters(KafkaDeadLetters::new(producer, "orders-dead"))
             .start(listen::each(move |message, context| {
                 let account = str::from_utf8(message.key().unwrap_or_default())?;

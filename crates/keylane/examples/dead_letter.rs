@@ -6,7 +6,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use keylane::log::{Log, LogDeadLetters, Record};
-use keylane::{BoxError, CircuitBreaker, Consumer, FailurePolicy, Outcome, listen};
+use keylane::{BoxError, Consumer, FailurePolicy, Outcome, listen};
 
 const WAIT: Duration = Duration::from_secs(30);
 
@@ -24,8 +24,6 @@ fn main() -> Result<(), BoxError> {
     let (finished, all) = mpsc::channel();
     let consumer = Consumer::builder(log.source("changes", "billing")?)
         .failure(FailurePolicy::default().backoff(Duration::from_millis(5), WAIT).attempts_max(3))
-        .circuit_breaker(CircuitBreaker::default()) // No dead letters during an outage.
-        .dead_letter_budget(keylane::DeadLetterBudget::default()) // Limits a partial outage.
         .dead_letters(LogDeadLetters::new(log.producer("changes-dead")?))
         .start(listen::each(move |message, _context| {
             let text = str::from_utf8(message.payload().unwrap_or_default())?;

@@ -58,7 +58,6 @@ fn main() -> Result<(), BoxError> {
     }
     let (sender, ends) = mpsc::channel();
     let consumer = Consumer::builder(log.source("transfers", "bank")?)
-        .batch_max(1) // The listener reads only `messages[0]`, and would lose the rest of a batch.
         .start(listen::per_shard_orderly(move |_| Transfers(HashMap::new(), sender.clone())))?;
     let mut ended = [ends.recv_timeout(WAIT)?, ends.recv_timeout(WAIT)?];
     ended.sort();

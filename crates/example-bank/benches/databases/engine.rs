@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use keylane::kafka::KafkaSource;
-use keylane::{BoxError, CircuitBreaker, Consumer, DeadLetterBudget, FailurePolicy};
+use keylane::{BoxError, Consumer, FailurePolicy};
 use keylane::{IntoListener, Message, Mode, listen};
 use keylane_testkit::dead_letters::MemoryDeadLetters;
 
@@ -44,8 +44,6 @@ fn consume(run: &Run, mode: Mode, listener: impl IntoListener) -> Result<(), Box
         .batch_max(run.case.batch)
         .call_timeout(Duration::from_secs(5))
         .failure(FailurePolicy::default().give_up_after(Duration::from_secs(600)))
-        .circuit_breaker(CircuitBreaker::default())
-        .dead_letter_budget(DeadLetterBudget::default())
         .dead_letters(dead.clone())
         .stop_at_end(true)
         .start(listener)?

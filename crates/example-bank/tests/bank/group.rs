@@ -6,7 +6,7 @@ use std::time::Duration;
 use keylane::kafka::{ClientProperties, KafkaProducer, KafkaSource, KafkaTopics};
 use keylane::rocketmq::{Client, Config, KeyFrom, Outgoing, RocketMqSource, RocketMqTopics};
 use keylane::source::{Source, TopicClient};
-use keylane::{CircuitBreaker, Consumer, DeadLetterBudget, FailurePolicy, listen};
+use keylane::{Consumer, FailurePolicy, listen};
 use keylane_testkit::dead_letters::MemoryDeadLetters;
 use keylane_testkit::process::{Process, test_command, wait_for_stop_request};
 
@@ -124,8 +124,6 @@ pub(crate) fn run_if_member(broker: Broker, recipe: Recipe) -> bool {
         .batch_max(500)
         .call_timeout(Duration::from_secs(5))
         .failure(FailurePolicy::default().give_up_after(Duration::from_secs(600)))
-        .circuit_breaker(CircuitBreaker::default())
-        .dead_letter_budget(DeadLetterBudget::default())
         .dead_letters(MemoryDeadLetters::new())
         .start(listen::batch_handler(move |batch| recipe.store(batch, &pool)))
         .unwrap();

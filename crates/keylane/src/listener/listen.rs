@@ -128,8 +128,8 @@ where
 /// Calls a closure that returns the statuses of RocketMQ's `MessageListenerOrderly`. A call gets
 /// messages of one key, or of one queue in queue-locked mode.
 ///
-/// **Set [`batch_max`](crate::ConsumerBuilder::batch_max).** By default a call gets up to 32
-/// messages, where Java passes one, and its status applies to all of them.
+/// As in Java, a call gets one message unless you raise
+/// [`batch_max`](crate::ConsumerBuilder::batch_max), and its status applies to all of them.
 ///
 /// ```
 /// use keylane::{listen, OrderlyStatus};
@@ -139,8 +139,7 @@ where
 ///     println!("{:?}", messages[0].payload());
 ///     OrderlyStatus::Success
 /// });
-/// // One message per call, as in Java. With more, the listener has to handle them all.
-/// let consumer = builder.batch_max(1).start(listener)?;
+/// let consumer = builder.start(listener)?;
 /// # Ok::<(), keylane::Error>(())
 /// ```
 pub fn orderly<F>(consume: F) -> Orderly<F>
