@@ -39,6 +39,7 @@ pub(super) mod budget;
 pub(crate) mod decode;
 mod end_offsets;
 mod first_offsets;
+mod losses;
 mod pull;
 pub(super) mod reader;
 pub(super) mod reset_checks;

@@ -1,5 +1,5 @@
-//! Decodes the response to a pull. This runs on the thread that read the response, and uses no
-//! clock or I/O.
+//! Decodes the response to a pull. This runs on the thread that read the response, and does no
+//! I/O besides logging.
 
 use std::collections::HashSet;
 use std::mem;
@@ -7,6 +7,7 @@ use std::mem;
 use bytes::Bytes;
 use keylane_source::{EndOffset, HeadersBuilder, Message, MessageParts, Offset, Position, QueueId};
 
+use super::losses::log_loss;
 use super::witness::Divergence;
 use crate::key::KeyRules;
 use crate::wire::code::response;
@@ -268,7 +269,7 @@ impl Decoder {
                 return false;
             }
             found.gaps = Gaps::Accept;
-            log::warn!("{queue}: the broker has no message from {from} up to {to}");
+            log_loss(format_args!("{queue}: the broker has no message from {from} up to {to}"));
         }
         found.position = to;
         true
@@ -308,7 +309,7 @@ impl Decoder {
         if let Some(fault) = &stored.fault
             && self.unreadable == Unreadable::Skip
         {
-            log::error!("{queue}: skipped an unreadable message: {fault}");
+            log_loss(format_args!("{queue}: skipped an unreadable message: {fault}"));
             return None;
         }
         let mut push_text = |name: &str, text: String| {
