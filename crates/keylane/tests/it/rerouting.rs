@@ -101,11 +101,10 @@ const KEYS: &[&str] = &["ann", "bob", "cy", "ann", "bob", "ann"];
 
 #[test]
 fn a_key_ends_on_its_newest_message_after_route_by_is_corrected_or_removed() {
-    let corrections: [fn(Builder) -> Builder; 4] = [
+    let corrections: [fn(Builder) -> Builder; 3] = [
         |builder| builder.route_by(by_key),
         |builder| builder,
         |builder| builder.route_by(by_key).route_threads(2).fetch_max(1),
-        |builder| builder.route_by(by_key).newest_per_key(|_| false),
     ];
     for correct in corrections {
         let topic = Topic::new(KEYS);
@@ -172,17 +171,16 @@ fn unchanged_routing_repeats_nothing() {
 #[test]
 fn a_state_that_was_superseded_behind_a_failing_one_is_not_repeated() {
     let topic = Topic::new(&["ann"]);
-    let builder = || topic.builder().route_by(by_key).newest_per_key(|_| true);
-    let (consumer, calls) = topic.start(builder(), &[0]);
+    let builder = |is_state| topic.builder().route_by(by_key).newest_per_key(move |_| is_state);
+    let (consumer, calls) = topic.start(builder(true), &[0]);
     calls.wait_for_len(1);
     for key in ["ann", "ann", "ann", "bob"] {
         topic.script.produce(q(0), key, "payload");
     }
     wait_until_finished(&consumer, 3);
     consumer.stop(PATIENCE).unwrap();
-    // Offset 3 may supersede offset 0 this time.
-    let calls = topic.finish(builder());
-    assert!(calls == [0, 3] || calls == [3], "{calls:?}");
+    // The next owner need not recognise the states, for example while it lacks their schema.
+    assert_eq!(topic.finish(builder(false)), [0, 3]);
     assert_eq!(topic.withdrawals(), 0);
 }
 

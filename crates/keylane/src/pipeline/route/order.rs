@@ -112,10 +112,11 @@ impl Order {
         }
     }
 
-    /// Returns whether messages have routing keys, and each key's messages finish in order. Those
-    /// of an orderly listener need not: one can be given up while an earlier one is uncommitted.
+    /// Returns whether messages have routing keys, and each key's messages finish in order. An
+    /// orderly listener's message can be given up while an earlier one is uncommitted, and
+    /// `newest_per_key` can supersede a message behind a failing one.
     pub(crate) fn finishes_keys_in_order(&self) -> bool {
-        matches!(self, Self::KeySharded(keys) if !keys.has_orderly_listener)
+        matches!(self, Self::KeySharded(keys) if keys.finishes_in_order)
     }
 
     /// Runs `route_by` on this pool from now on, as long as the pool exists.

@@ -28,9 +28,7 @@ impl KeyOrder {
 
     /// Returns whether this listed message cannot have finished under the current routing.
     pub(super) fn contradicts(&self, message: &Message, tag: &Tag, epoch: &Epoch) -> bool {
-        // With `newest_per_key`, a state finishes out of order when it is superseded.
-        !tag.is_state()
-            && identity(message, tag, epoch).is_some_and(|key| self.unfinished.contains(&key))
+        identity(message, tag, epoch).is_some_and(|key| self.unfinished.contains(&key))
     }
 }
 

@@ -34,7 +34,7 @@ pub(crate) struct Keys {
     order_by: Option<OrderBy>,
     default_order: Option<Arc<dyn DefaultOrder>>,
     no_key_is_explicit: bool,
-    pub(super) has_orderly_listener: bool,
+    pub(super) finishes_in_order: bool,
     /// The queue that is being routed.
     queue: Option<CurrentQueue>,
     /// Whether no function applies to that queue, cached so that the fast path needs one test.
@@ -78,7 +78,7 @@ impl Keys {
             order_by,
             default_order: config.default_order.clone(),
             no_key_is_explicit: config.no_key_is_explicit,
-            has_orderly_listener,
+            finishes_in_order: !has_orderly_listener && config.newest_per_key.is_none(),
             queue: None,
             is_plain,
             tenants,
