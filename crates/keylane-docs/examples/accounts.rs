@@ -12,7 +12,7 @@ fn apply(change: &Message) -> anyhow::Result<()> {
 }
 
 fn main() -> anyhow::Result<()> {
-    env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
+    env_logger::init();
     let log = Log::open(std::env::temp_dir().join("keylane-accounts"))?;
     log.ensure_topic("changes", 1)?;
     for (account, amount) in [("ann", "+100"), ("bob", "+50"), ("ann", "-80")] {

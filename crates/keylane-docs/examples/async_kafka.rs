@@ -14,7 +14,7 @@ async fn bill(order: Message, _pool: Pool) -> anyhow::Result<()> {
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
+    env_logger::init();
     let source = KafkaSource::builder("localhost:9092", "billing").subscribe(["orders"]).build()?;
     let listener = listen::async_handler(Pool, bill).open_max(32); // Your pool's size.
     let consumer = Consumer::builder(source).start(listener)?;

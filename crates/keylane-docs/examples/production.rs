@@ -32,7 +32,7 @@ async fn store(message: Message, pool: Pool) -> Result<()> {
 
 #[tokio::main]
 async fn main() -> Result<()> {
-    env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
+    env_logger::init();
     let metrics = PrometheusBuilder::new().set_buckets(keylane::BUCKETS)?.install_recorder()?;
     let recorder = metrics.clone();
     tokio::spawn(async move {

@@ -10,7 +10,7 @@ fn bill(order: &Message) -> anyhow::Result<()> {
 }
 
 fn main() -> anyhow::Result<()> {
-    env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
+    env_logger::init();
     let config = Config::new(["localhost:9876"], "billing")
         .subscribe("orders", "*")
         .key(KeyFrom::Keys) // KEYS holds the entity's id, such as an order number.

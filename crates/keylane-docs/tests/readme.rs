@@ -22,11 +22,11 @@ fn the_first_program_says_why_its_listener_fails() {
     let mut child = child.expect("`cargo test -p keylane-docs` builds the example");
     let mut lines = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
     let (sender, receiver) = std::sync::mpsc::channel();
-    std::thread::spawn(move || sender.send(lines.find(|line| line.contains("failed"))));
+    std::thread::spawn(move || sender.send(lines.find(|line| line.contains("keep failing"))));
     let line = receiver.recv_timeout(Duration::from_secs(30));
     child.kill().and_then(|()| child.wait()).unwrap();
     let line = line.expect("it stays silent").unwrap();
-    assert!(line.contains("key \"ann\"") && line.contains("invalid utf-8"), "{line}");
+    assert!(line.contains("offset 0, key (hidden)") && line.contains("invalid utf-8"), "{line}");
 }
 
 #[test]

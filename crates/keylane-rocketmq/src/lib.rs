@@ -25,7 +25,7 @@
 //! }
 //!
 //! fn main() -> Result<(), BoxError> {
-//!     env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
+//!     env_logger::init();
 //!     let config = Config::new(["localhost:9876"], "billing")
 //!         .subscribe("orders", "*")
 //!         .state_topic("billing-state"); // Stores what is finished, so a deploy repeats nothing.

@@ -15,7 +15,7 @@
 //! }
 //!
 //! fn main() -> anyhow::Result<()> {
-//!     env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
+//!     env_logger::init();
 //!     let log = Log::open(std::env::temp_dir().join("keylane-hello"))?;
 //!     log.ensure_topic("changes", 1)?;
 //!     for (account, amount) in [("ann", "+100"), ("bob", "+50"), ("ann", "-80")] {
@@ -45,7 +45,7 @@
 //!
 //! #[tokio::main]
 //! async fn main() -> anyhow::Result<()> {
-//!     env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
+//!     env_logger::init();
 //!     let source = KafkaSource::builder("localhost:9092", "billing").subscribe(["orders"]).build()?;
 //!     let listener = listen::async_handler(Pool, bill).open_max(32); // Your pool's size.
 //!     let consumer = Consumer::builder(source).start(listener)?;
