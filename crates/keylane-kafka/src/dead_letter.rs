@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use keylane_source::{Ack, DeadLetter, DeadLetterSink, Headers, Message, SourceError};
 
-use crate::producer::{KafkaProducer, NotStored, Record};
+use crate::producer::{KafkaProducer, KafkaProducerBuilder, NotStored, Record, Sibling};
 
 /// A dead letter of this size or more is sent alone, because a topic rejects an oversized batch as
 /// a whole.
@@ -44,8 +44,8 @@ pub struct KafkaDeadLetters {
     is_retry_topic: bool,
     /// Whether the topic is compacted, or `None` before the first dead letter.
     is_compacted: Option<bool>,
-    /// Sends the dead letters that are too large for `producer`. It is created when first needed.
-    compressing: Option<KafkaProducer>,
+    /// Sends the dead letters that are too large for `producer`.
+    compressing: Sibling,
     /// Whether each dead letter is sent in its own batch. Set once the topic has rejected a batch
     /// of small dead letters as too large.
     one_by_one: Arc<AtomicBool>,
@@ -62,7 +62,7 @@ impl KafkaDeadLetters {
             close_timeout,
             is_retry_topic: false,
             is_compacted: None,
-            compressing: None,
+            compressing: Sibling::default(),
             one_by_one,
         }
     }
@@ -141,10 +141,11 @@ impl KafkaDeadLetters {
     }
 
     /// Sends a dead letter alone, and compresses it if it is too large otherwise.
-    fn send_large(&mut self, letter: &DeadLetter) -> Result<(), SourceError> {
+    fn send_large(&self, letter: &DeadLetter) -> Result<(), SourceError> {
         let sent = match self.send_alone(&self.producer, letter) {
             Err(refusal) if refusal.too_large => {
-                let compressing = self.compressing()?;
+                let compressing =
+                    self.compressing.get(&self.producer, KafkaProducerBuilder::compressing)?;
                 self.send_alone(&compressing, letter)
             }
             sent => sent,
@@ -159,15 +160,6 @@ impl KafkaDeadLetters {
             .caused_by(refusal.error),
             false => refusal.error,
         })
-    }
-
-    fn compressing(&mut self) -> Result<KafkaProducer, SourceError> {
-        if let Some(producer) = &self.compressing {
-            return Ok(producer.clone());
-        }
-        let producer = self.producer.to_builder().compressing().build();
-        let producer = producer.map_err(|error| SourceError::retryable(error.to_string()))?;
-        Ok(self.compressing.insert(producer).clone())
     }
 }
 

@@ -23,6 +23,7 @@ pub(crate) mod groups;
 mod idempotence;
 mod receipt;
 mod record;
+mod sibling;
 
 pub use builder::KafkaProducerBuilder;
 pub(crate) use builder::OWNED;
@@ -31,6 +32,7 @@ use client::{Delivery, ErasedProducer, FirstFailure};
 use receipt::Receipt;
 pub use record::Record;
 use record::raw_record;
+pub(crate) use sibling::Sibling;
 
 /// How long a send waits for space in the producer's queue.
 const ROOM_TIMEOUT: Duration = Duration::from_secs(30);
@@ -49,7 +51,8 @@ const CREATE_TIMEOUT: Duration = Duration::from_secs(30);
 /// | one message from async code | [`send_async`](Self::send_async) |
 /// | many messages | [`send_all`](Self::send_all) |
 ///
-/// Each of them succeeds only once the broker has stored the messages. Clones share one client.
+/// Each of them succeeds only once the broker has stored the messages. Clones share their
+/// connections.
 #[derive(Clone)]
 pub struct KafkaProducer {
     shared: Arc<Shared>,
@@ -60,6 +63,8 @@ struct Shared {
     client: RwLock<Arc<dyn ErasedProducer>>,
     first_failure: FirstFailure,
     builder: KafkaProducerBuilder,
+    /// Sends the messages of `send_all`.
+    bulks: Sibling,
 }
 
 impl KafkaProducer {
@@ -130,15 +135,16 @@ impl KafkaProducer {
     /// # Errors
     ///
     /// Returns the first error of a message, as for [`send`](Self::send), or else that of `fill`.
-    /// Other messages may have been stored, including later ones. None is still being sent when the
-    /// method returns.
+    /// A message's default timeout is 30 s here. After an error, other messages may have been stored,
+    /// including later ones, but none is still being sent.
     #[doc(alias("flush", "send_batch"))]
     pub fn send_all(
         &self,
         fill: impl FnOnce(&mut Bulk<'_>) -> Result<(), Box<dyn std::error::Error + Send + Sync>>,
     ) -> Result<(), SourceError> {
-        self.replace_if_failed();
-        let mut bulk = Bulk::new(self, self.shared.builder.linger());
+        let producer = self.shared.bulks.get(self, KafkaProducerBuilder::for_bulks)?;
+        producer.replace_if_failed();
+        let mut bulk = Bulk::new(&producer, self.shared.builder.linger());
         let filled = fill(&mut bulk);
         bulk.finish()?;
         filled.map_err(|error| match error.downcast::<SourceError>() {
@@ -215,11 +221,6 @@ impl KafkaProducer {
         client.flush(timeout).map_err(|_| client.in_flight_count())
     }
 
-    /// Returns the builder with this producer's settings.
-    pub(crate) fn to_builder(&self) -> KafkaProducerBuilder {
-        self.shared.builder.clone()
-    }
-
     /// Returns a topic's number of partitions, or the error that prevents writing to it. Returns
     /// `None` if the topic's state cannot be determined now.
     pub(crate) fn partition_count(
@@ -271,7 +272,7 @@ impl KafkaProducer {
         if !failed.has_fatal_error() || failed.flush(Duration::ZERO).is_err() {
             return;
         }
-        let Shared { client, first_failure, builder } = &*self.shared;
+        let Shared { client, first_failure, builder, .. } = &*self.shared;
         let mut client = client.write();
         if !Arc::ptr_eq(&client, &failed) {
             return; // Another thread has replaced it.

@@ -264,7 +264,7 @@ impl Source for KafkaSource {
         self.committer.metadata_max()
     }
 
-    fn advice(&self, symptom: Symptom<'_>) -> Option<&'static str> {
+    fn advice(&self, symptom: Symptom) -> Option<&'static str> {
         let Symptom::FinishedUpTo { queue, end } = symptom else { return None };
         let is_truncated = self.queues.get(queue)?.history.has_ended_below(end);
         is_truncated.then_some("its leader has lost acknowledged messages")

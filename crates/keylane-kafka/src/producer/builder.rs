@@ -8,7 +8,7 @@ use rdkafka::ClientConfig;
 use rdkafka::config::RDKafkaLogLevel;
 
 use super::client::{Deliveries, ErasedProducer, FirstFailure, start};
-use super::{KafkaProducer, Shared, idempotence};
+use super::{KafkaProducer, Shared, Sibling, idempotence};
 use crate::config::check_servers;
 use crate::properties::{ClientProperties, Properties, check_no_nul, config_error};
 use crate::token::{TokenResult, Tokens};
@@ -49,6 +49,10 @@ const OVERHEAD: usize = 1_000;
 /// partition can overtake those of the next owner, so this is well below the session timeout (45 s).
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// The same for `send_all`. A broker's quota stalls a fast producer for up to 11 s at a time, and a
+/// crashed broker's partitions have no leader for about as long.
+const BULK_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// How long an unknown topic is taken for a new one. It is below [`MESSAGE_TIMEOUT`], so that a send
 /// fails with the topic's error instead of a timeout.
 const PROPAGATION_MAX: (&str, &str) = ("topic.metadata.propagation.max.ms", "5000");
@@ -67,8 +71,9 @@ impl KafkaProducerBuilder {
 
     /// Sets a librdkafka property. These defaults differ from librdkafka's: `enable.idempotence` is
     /// `true`, `partitioner` is `murmur2_random` (as in the Java client), `message.max.bytes` is
-    /// 1000000000 (so the topic's limit applies), `message.timeout.ms` is 10000 plus `linger.ms`,
-    /// `topic.metadata.propagation.max.ms` is 5000, and `client.id` is `keylane`.
+    /// 1000000000 (so the topic's limit applies), `message.timeout.ms` is 10000 (30000 for
+    /// `send_all`) plus `linger.ms`, `topic.metadata.propagation.max.ms` is 5000, and `client.id`
+    /// is `keylane`.
     ///
     /// Unless `enable.idempotence` is set explicitly, `acks=0`, `acks=1` or `retries=0` turns
     /// idempotence off, with a warning.
@@ -118,9 +123,18 @@ impl KafkaProducerBuilder {
         self.start(&self.plain_config()?, None)
     }
 
+    /// Configures the producer for `send_all`. librdkafka has no timeout per message.
+    pub(super) fn for_bulks(self) -> Self {
+        self.with_default_timeout(BULK_TIMEOUT)
+    }
+
+    fn with_default_timeout(self, timeout: Duration) -> Self {
+        let timeout_ms = (timeout + self.linger()).as_millis().to_string();
+        self.set_default("message.timeout.ms", &timeout_ms)
+    }
+
     pub(super) fn plain_config(&self) -> Result<ClientConfig, Error> {
-        let timeout_ms = (MESSAGE_TIMEOUT + self.linger()).as_millis().to_string();
-        let builder = self.clone().set_default("message.timeout.ms", &timeout_ms);
+        let builder = self.clone().with_default_timeout(MESSAGE_TIMEOUT);
         let mut config =
             builder.set_default(PROPAGATION_MAX.0, PROPAGATION_MAX.1).client_config()?;
         idempotence::reconcile(&self.properties, &mut config, false);
@@ -143,7 +157,12 @@ impl KafkaProducerBuilder {
         let first_failure = Arc::default();
         let client = RwLock::new(self.start_client(config, &first_failure, activity)?);
         Ok(KafkaProducer {
-            shared: Arc::new(Shared { client, first_failure, builder: self.clone() }),
+            shared: Arc::new(Shared {
+                client,
+                first_failure,
+                builder: self.clone(),
+                bulks: Sibling::default(),
+            }),
         })
     }
 

@@ -12,7 +12,7 @@ use keylane_source::SourceError;
 
 use super::{KafkaProducer, Record};
 
-/// The initial and smallest window, in bytes. A link of 30 kB/s sends it within the default timeout.
+/// The initial and smallest window, in bytes. A link of 10 kB/s sends it within the default timeout.
 const WINDOW_MIN: usize = 256 << 10;
 /// The largest window. It allows 300 MB/s to a broker that is 100 ms away.
 const WINDOW_MAX: usize = 32 << 20;
@@ -112,9 +112,9 @@ impl Window {
 
     fn on_report(&mut self, size: usize, latency: Duration) {
         self.in_flight -= size;
-        // Grow by only half: a quota lets ten seconds' worth pass at once before it throttles.
+        // Grow by only a quarter: a quota lets ten seconds' worth pass at once before it throttles.
         let limit = match latency <= self.latency_max {
-            true => self.limit + size / 2,
+            true => self.limit + size / 4,
             false => self.limit.saturating_sub(size),
         };
         self.limit = limit.clamp(WINDOW_MIN, WINDOW_MAX);
@@ -142,7 +142,7 @@ mod tests {
     #[test]
     fn the_window_follows_the_links_rate() {
         assert_eq!(highest_latency(64 << 10), Duration::from_secs(4));
-        assert!((LATENCY_MAX..=LATENCY_MAX * 3 / 2).contains(&highest_latency(1 << 20)));
+        assert!((LATENCY_MAX..=LATENCY_MAX * 5 / 4).contains(&highest_latency(1 << 20)));
         assert_eq!(highest_latency(1 << 30), Duration::from_secs(1) / 32);
     }
 }

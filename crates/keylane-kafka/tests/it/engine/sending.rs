@@ -1,6 +1,6 @@
 //! A producer is cut off from the broker, or throttled.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -194,28 +194,33 @@ fn a_program_that_sends_and_exits_loses_nothing() {
     assert_eq!(stage.progress(1), [(None, 201)]);
 }
 
-/// The quota lets 2 MB pass at once, and the rest takes twice the message timeout.
+/// A quota lets ten seconds' worth pass at once. The rest takes longer than a message's timeout.
 #[test]
 fn a_bulk_that_outlasts_the_message_timeout_is_stored() {
-    const MESSAGES: usize = 6_000;
     if !is_deep() {
         return;
     }
-    let Some(broker) = Broker::with_topic("throttled", 1, &[]) else { return };
-    let topic = &broker.topic;
-    let Some(()) = set_quota(&broker.servers, topic, "producer_byte_rate", "200000") else {
-        return;
-    };
-    let producer = KafkaProducer::builder(&broker.servers).set("client.id", topic).build().unwrap();
+    std::thread::scope(|scope| {
+        for (partitions, kilobytes_per_second) in [(1, 200), (32, 200), (32, 2_000)] {
+            scope.spawn(move || fill_under_quota(partitions, kilobytes_per_second));
+        }
+    });
+}
+
+fn fill_under_quota(partitions: u16, kilobytes_per_second: i64) {
+    let Some(stage) = Stage::new("throttled", partitions.into(), &[]) else { return };
+    let Broker { servers, topic, .. } = &stage.broker;
+    let rate = (kilobytes_per_second * 1_000).to_string();
+    let Some(()) = set_quota(servers, topic, "producer_byte_rate", &rate) else { return };
+    let messages = 50 * kilobytes_per_second;
+    let producer = KafkaProducer::builder(servers).set("client.id", topic).build().unwrap();
     let sent = producer.send_all(|bulk| {
-        for number in 0..MESSAGES {
+        for number in 0..messages {
             bulk.push(Record::to(topic).key(&number.to_be_bytes()).payload(&[7; 1_000]))?;
         }
         Ok(())
     });
     sent.unwrap();
-    let mut reader = Member::new(broker.source());
-    reader.until("all are read", |reader| reader.count() >= MESSAGES);
-    let keys: BTreeSet<_> = reader.messages.values().flatten().map(Message::key).collect();
-    assert_eq!(keys.len(), MESSAGES);
+    let ends = stage.progress(partitions.into()).into_iter().map(|(_, end)| end);
+    assert_eq!(ends.sum::<i64>(), messages);
 }

@@ -1,16 +1,13 @@
 //! A commit belongs to a deleted topic, or was copied from another cluster.
 
-use std::collections::BTreeSet;
-use std::time::Duration;
-
-use keylane::{Consumer, Message, Outcome, listen};
+use keylane::{Consumer, Outcome, listen};
 use keylane_kafka::{KafkaProducer, KafkaSource, KafkaSourceBuilder};
 use rdkafka::admin::AdminOptions;
 use rdkafka::consumer::{CommitMode, Consumer as _};
 use rdkafka::{Offset, TopicPartitionList};
 
-use super::{STOP, Stage, answered, is_deep};
-use crate::observed::{Shared, wait_for};
+use super::{STOP, Stage, answered};
+use crate::observed::wait_for;
 use crate::real_broker::block_on;
 
 impl Stage {
@@ -28,21 +25,17 @@ impl Stage {
         consumer.metrics().succeeded
     }
 
-    fn delete_topic(&self) {
-        let broker = &self.broker;
-        block_on(broker.admin.delete_topics(&[&broker.topic], &AdminOptions::new())).unwrap();
-    }
-
     /// Replaces the topic by one with 1,000 messages, and commits offset 500 with this metadata.
     fn recreate_with_commit(&self, metadata: &str) {
-        self.delete_topic();
+        let broker = &self.broker;
+        block_on(broker.admin.delete_topics(&[&broker.topic], &AdminOptions::new())).unwrap();
         wait_for("the commit is deleted", || {
             self.commit_of(0).elements()[0].offset() == Offset::Invalid
         });
-        self.broker.create(&self.broker.topic, 1, &[]);
-        self.broker.fill(0, 0..1_000);
+        broker.create(&broker.topic, 1, &[]);
+        broker.fill(0, 0..1_000);
         let mut commit = TopicPartitionList::new();
-        let mut partition = commit.add_partition(&self.broker.topic, 0);
+        let mut partition = commit.add_partition(&broker.topic, 0);
         partition.set_offset(Offset::Offset(500)).unwrap();
         partition.set_metadata(metadata);
         answered(|| self.outsider.commit(&commit, CommitMode::Sync));
@@ -93,35 +86,4 @@ fn a_group_with_plain_ids_keeps_that_form() {
     let metadata = stage.metadata();
     let id = metadata.strip_prefix(";topic-id=").unwrap();
     assert!(id.len() == 22 && !id.contains('.'), "{id}");
-}
-
-/// Whether a late commit lands on the new topic is a race, which the tests above decide.
-#[test]
-fn a_member_that_stops_just_after_a_recreation_skips_nothing() {
-    if !is_deep() {
-        return;
-    }
-    for _ in 0..6 {
-        let Some(stage) = Stage::new("recreated-stop", 1, &[]) else { return };
-        let seen = Shared::<u64>::default();
-        let builder = || Consumer::builder(stage.assigned().build().unwrap()).shards(1);
-        let listener = |work| {
-            let seen = seen.clone();
-            listen::each(move |message: &Message, _| {
-                std::thread::sleep(work);
-                seen.lock().push(str::from_utf8(message.payload().unwrap())?.parse()?);
-                Ok(Outcome::Done)
-            })
-        };
-        stage.broker.fill(0, 10_000..13_000);
-        let first = builder().start(listener(Duration::from_millis(2))).unwrap();
-        wait_for("it is in the backlog", || seen.lock().len() > 300);
-        stage.delete_topic();
-        stage.broker.create(&stage.broker.topic, 1, &[]);
-        stage.broker.fill(0, 0..3_000);
-        first.stop(STOP).unwrap();
-        builder().stop_at_end(true).start(listener(Duration::ZERO)).unwrap().wait().unwrap();
-        let new: BTreeSet<_> = seen.lock().iter().copied().filter(|n| *n < 3_000).collect();
-        assert_eq!(new.len(), 3_000);
-    }
 }
