@@ -141,7 +141,8 @@ fn a_run_without_a_check_warns_of_what_matches_nothing() {
     for (options, settings, expected) in [
         ("--filter header:typ=order", rare, "(nearest: type, shop); correct the filter"),
         ("--filter header:type=Order", rare, "run `keylane reset --topic t --to TIME`"),
-        ("--tenant-header shop", &route, "messages (nearest: acme)"),
+        ("--tenant-header shop", &route, " messages; "),
+        ("--tenant-header shop", &format!("log_keys = true\n{route}"), "messages (nearest: acme)"),
     ] {
         let shell = shop();
         shell.forward(&url, options, settings);

@@ -57,6 +57,20 @@ fn metrics_count_requests_by_route_and_status() {
 }
 
 #[test]
+#[cfg(unix)]
+fn a_backfill_logs_its_failure_without_the_key_and_fails_after_sigterm() {
+    let (shell, endpoint) = (Shell::new(), Endpoint::start(|_| status(500)));
+    shell.fill(1, &[Record::new().with_key("ann@example.com").with_payload("1")]);
+    let mut forwarder = shell.start(&endpoint.url, "", "stall_after = '200ms'");
+    let is_logged = |line: &str| line.contains("ERROR") && line.contains("keep failing");
+    wait_until("the error", || shell.output().lines().any(is_logged));
+    keylane_testkit::process::signal(forwarder.id(), "TERM").unwrap();
+    assert_eq!(forwarder.wait().unwrap().code(), Some(3));
+    let output = shell.output();
+    assert!(output.contains("the backfill is incomplete") && !output.contains("ann@"), "{output}");
+}
+
+#[test]
 fn the_log_can_be_json_lines() {
     let (shell, endpoint) = (Shell::new(), Endpoint::start(|_| status(400)));
     shell.fill_numbers(1, 1);

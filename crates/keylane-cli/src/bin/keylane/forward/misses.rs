@@ -45,6 +45,8 @@ pub(super) struct Misses {
 /// A report about a filter condition or route that has matched no message.
 pub(super) struct Mismatch {
     pub(super) what: String,
+    /// Replaces `what` in the log, if that names tenants.
+    pub(super) logged: Option<String>,
     pub(super) fix: &'static str,
     pub(super) level: Level,
     /// The topic whose messages were skipped or misrouted, if any were.
@@ -127,9 +129,15 @@ impl Mismatch {
         (self.level == Level::Unused).then(|| self.runtime_message())
     }
 
-    pub(super) fn log(self) {
-        if IS_LOGGED.load(Relaxed) {
-            log::warn!("{}", self.runtime_message());
+    pub(super) fn log(mut self) {
+        if !IS_LOGGED.load(Relaxed) {
+            return;
         }
+        self.what = self.logged.take().unwrap_or(self.what);
+        let level = match self.level {
+            Level::Suspicious | Level::Mistake => log::Level::Error,
+            Level::Expected | Level::Unused => log::Level::Warn,
+        };
+        log::log!(level, "{}", self.runtime_message());
     }
 }

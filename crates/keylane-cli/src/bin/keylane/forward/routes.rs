@@ -58,6 +58,7 @@ pub(super) struct Routes {
     /// Tracks whether any message has matched a route other than the default route.
     selected: Misses,
     hides_names: bool,
+    logs_tenants: bool,
     are_rare: bool,
     /// The topic of the first routed message. It is named in the advice on how to replay misrouted
     /// messages.
@@ -114,6 +115,7 @@ impl Routes {
             first_topic: OnceLock::new(),
             are_rare: peek(settings, "rare_selectors")? == Some(true),
             hides_names: peek(settings, "hide_keys")? == Some(true),
+            logs_tenants: peek(settings, "log_keys")? == Some(true),
         };
         match &to {
             Some(to) => {
@@ -310,13 +312,15 @@ impl Routes {
     pub(super) fn mismatch(&self, min: u64) -> Option<Mismatch> {
         let count = self.selected.at_least(min)?;
         let wanted = String::from_utf8_lossy(self.by_name.keys().min()?);
-        let what =
-            format!("no route selects any of {count} messages{}", self.selected.suggest(&wanted));
+        let summary = format!("no route selects any of {count} messages");
+        let what = format!("{summary}{}", self.selected.suggest(&wanted));
+        let logs_names = self.logs_tenants || matches!(self.selector, Some(Variable::Topic));
+        let logged = (!logs_names).then_some(summary);
         let (level, fix) = match self.are_rare {
             true => (Level::Expected, UNUSED_ROUTE),
             false => (Level::Suspicious, FIX_OR_DECLARE),
         };
-        Some(Mismatch { what, fix, level, replay: self.first_topic.get().copied() })
+        Some(Mismatch { what, logged, fix, level, replay: self.first_topic.get().copied() })
     }
 
     /// Returns the route and URL for a message. Fails if no route matches, or if the message's

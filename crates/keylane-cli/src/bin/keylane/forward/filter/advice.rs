@@ -115,7 +115,13 @@ impl Filter {
         let mismatch = |cause: Option<String>, (level, fix), has_skipped: bool| {
             let parts = Vec::from_iter(effect.clone().into_iter().chain(cause));
             let replay = (has_skipped || skipped.is_some()).then_some(topic);
-            Mismatch { what: format!("{topic}: {}", parts.join("; ")), fix, level, replay }
+            Mismatch {
+                what: format!("{topic}: {}", parts.join("; ")),
+                logged: None,
+                fix,
+                level,
+                replay,
+            }
         };
         let mut found = Vec::new();
         for ((subject, condition), seen) in self.conditions.iter().zip(&evidence.subjects) {
@@ -177,7 +183,13 @@ impl Filter {
                 if !evidence.is_empty() && !seen.any(|it| it.0 == *value && it.1.has_matched()) {
                     let what = format!("no sampled message has {value:?} in the {kind} {name:?}");
                     let fix = if is_list(value) { LITERAL } else { FIX_UNLESS_RARE };
-                    found.push(Mismatch { what, fix, level: Level::Suspicious, replay: None });
+                    found.push(Mismatch {
+                        what,
+                        logged: None,
+                        fix,
+                        level: Level::Suspicious,
+                        replay: None,
+                    });
                 }
             }
         }
