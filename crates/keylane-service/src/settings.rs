@@ -264,6 +264,11 @@ fn read<T: DeserializeOwned>(
             continue;
         }
         if error.is_off && can_be_off(&name) && node.remove(&error.path).is_some() {
+            // Treat the map's other entries alike, or thousands of routes would take a pass each.
+            if let Some(below @ 2..) = error.below_map {
+                let (map, entry) = error.path.split_at(error.path.len() - below);
+                node.remove_false_from_entries(map, &entry[1..]);
+            }
             continue;
         }
         if node.respell_switch(&error.path) {

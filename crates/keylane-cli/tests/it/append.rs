@@ -81,7 +81,8 @@ fn lines_may_be_utf_16_or_gzip() {
 #[test]
 fn invalid_input_names_its_line_and_appends_nothing() {
     let shell = Shell::new();
-    let cases: [(&[u8], _, _, _); 10] = [
+    let cases: [(&[u8], _, _, _); 11] = [
+        (b"a\rb\r", "", 3, "line 1: the lines end with CR alone"),
         (b"a\nZo\xeb\n", "", 3, "line 2: not valid text"),
         (b"a\0\n\0", "", 3, "line 1: not valid text"),
         (b"\xff\xfea\0\0\xd8\n\0", "", 3, "not valid UTF-16LE"),

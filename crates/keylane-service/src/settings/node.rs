@@ -175,6 +175,23 @@ impl Node {
         })
     }
 
+    fn get_mut(&mut self, path: &[String]) -> Option<&mut Self> {
+        path.iter().try_fold(self, |node, name| match &mut node.content {
+            Content::Table(table) => table.get_mut(name),
+            _ => None,
+        })
+    }
+
+    /// Removes `field` from each entry of the table at `map`, if its value is `false`.
+    pub(super) fn remove_false_from_entries(&mut self, map: &[String], field: &[String]) {
+        let Some(Self { content: Content::Table(entries), .. }) = self.get_mut(map) else { return };
+        for entry in entries.values_mut() {
+            if entry.get(field).is_some_and(Self::is_false) {
+                entry.remove(field);
+            }
+        }
+    }
+
     /// Returns the keys of this node if it is a table.
     pub(super) fn names(&self) -> impl Iterator<Item = &str> {
         let table = if let Content::Table(table) = &self.content { Some(table) } else { None };
@@ -219,11 +236,7 @@ impl Node {
     /// Replaces a word such as `off` at `path` with `true` or `false`. Returns whether the value
     /// changed.
     pub(super) fn respell_switch(&mut self, path: &[String]) -> bool {
-        let node = path.iter().try_fold(self, |node, name| match &mut node.content {
-            Content::Table(table) => table.get_mut(name),
-            _ => None,
-        });
-        let Some(node) = node else { return false };
+        let Some(node) = self.get_mut(path) else { return false };
         let Some(flag) = node.as_switch().map(|flag| flag.to_string()) else { return false };
         let is_respelled = !matches!(&node.content, Content::Bare(text) if *text == flag);
         node.content = Content::Bare(flag);

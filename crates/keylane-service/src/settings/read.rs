@@ -19,6 +19,9 @@ pub(super) struct Invalid {
     /// Whether the value is `false` although its type is not boolean. The caller then removes the
     /// value and deserializes again.
     pub(super) is_off: bool,
+    /// If the value is part of a map, the number of names at the end of `path` that are below that
+    /// map. Unlike a struct's fields, a map's entries all have one type.
+    pub(super) below_map: Option<usize>,
     /// The valid field names, if the error is about an unknown field.
     pub(super) known: Option<&'static [&'static str]>,
 }
@@ -109,6 +112,16 @@ impl<'a> Reader<'a> {
             .and_then(|number| visitor.visit_f64(number))
     }
 
+    fn table<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Invalid> {
+        let expanded = self.0.expanded();
+        if let Content::Table(table) = &expanded.as_ref().unwrap_or(self.0).content {
+            return visitor.visit_map(Entries(table.iter(), None));
+        }
+        self.text(&"a table")?;
+        // The error omits the value, which may be a secret.
+        Err(de::Error::invalid_type(Unexpected::Other("a single value"), &"a table"))
+    }
+
     fn string<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Invalid> {
         let text = self.text(&visitor)?;
         match &self.0.spelling {
@@ -194,13 +207,7 @@ impl<'de> Deserializer<'de> for Reader<'_> {
     }
 
     fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Invalid> {
-        let expanded = self.0.expanded();
-        if let Content::Table(table) = &expanded.as_ref().unwrap_or(self.0).content {
-            return visitor.visit_map(Entries(table.iter(), None));
-        }
-        self.text(&"a table")?;
-        // The error omits the value, which may be a secret.
-        Err(de::Error::invalid_type(Unexpected::Other("a single value"), &"a table"))
+        self.table(visitor).map_err(|error| Invalid { below_map: Some(error.path.len()), ..error })
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -216,9 +223,9 @@ impl<'de> Deserializer<'de> for Reader<'_> {
         {
             let number = self.0.with(Content::Bare(text.trim_end_matches("/s").to_owned()));
             let table = self.0.with(Content::Table([(PER_SECOND.to_owned(), number)].into()));
-            return Reader(&table).deserialize_map(visitor);
+            return Reader(&table).table(visitor);
         }
-        self.deserialize_map(visitor)
+        self.table(visitor)
     }
 
     fn deserialize_enum<V: Visitor<'de>>(

@@ -148,3 +148,17 @@ fn a_file_may_be_utf_16_but_not_huge() {
     let error = Settings::new().file(&path).unwrap_err().to_string();
     assert!(error.ends_with("the file exceeds the limit of 4 MiB"), "{error}");
 }
+
+/// A pass over all entries for each `false` would take minutes.
+#[test]
+fn false_removes_only_its_own_field_from_each_of_many_entries() {
+    let entry = |n: usize| {
+        format!("[own.e{n}]\nsize = false\nflag = false\ntext = {}\n", ["false", "'a'"][n % 2])
+    };
+    let text: String = (0..20_000).map(entry).collect();
+    let mut settings = Settings::new().toml(&text, "app.toml").unwrap();
+    let entries: BTreeMap<String, Own> = settings.take("own").unwrap().unwrap();
+    assert_eq!(entries.len(), 20_000);
+    assert_eq!(entries["e8"], Own { flag: Some(false), ..Own::default() });
+    assert_eq!(entries["e9"], Own { flag: Some(false), text: Some("a".into()), ..Own::default() });
+}

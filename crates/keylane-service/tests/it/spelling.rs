@@ -6,7 +6,7 @@ use keylane_service::Outcome;
 use keylane_testkit::wait::until;
 use serde_json::json;
 
-use crate::fixture::{Member, Seen, Topic, logged, settings};
+use crate::fixture::{Member, Seen, Topic, logged};
 
 #[test]
 fn switches_sizes_and_rates_have_their_usual_spellings() {

@@ -124,6 +124,9 @@ fn lines(input: impl Read, field: Option<&str>, file: &str, writer: &mut Writer)
         let text = str::from_utf8(&line).ok().filter(|text| !text.contains('\0'));
         let text =
             text.ok_or_else(|| failed("not valid text; convert the input to UTF-8".into()))?;
+        if number == 1 && !text.ends_with('\n') && text.trim_end().contains('\r') {
+            return Err(failed("the lines end with CR alone; convert that to LF".into()));
+        }
         let text = text.strip_suffix('\n').unwrap_or(text);
         let text = text.strip_suffix('\r').unwrap_or(text);
         if !text.trim_ascii().is_empty() {
@@ -136,7 +139,10 @@ fn lines(input: impl Read, field: Option<&str>, file: &str, writer: &mut Writer)
 
 /// Returns a string's value, or a number as it is written, because long ids do not fit a double.
 fn json_key(text: &str, field: &str) -> std::result::Result<String, String> {
-    let root = serde_json::from_str(text).map_err(|error| format!("invalid JSON: {error}"))?;
+    let invalid = |error: serde_json::Error| {
+        format!("invalid JSON at column {}; each line must be one whole value", error.column())
+    };
+    let root = serde_json::from_str(text).map_err(invalid)?;
     let found = match field.strip_prefix('/') {
         None => member(root, field),
         Some(pointer) => pointer.split('/').try_fold(root, |parent, token| {
