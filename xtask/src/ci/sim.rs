@@ -13,7 +13,7 @@ const SEEDS: u64 = 1_000;
 /// The number of seeds with incidents in the short form. The first seeds select the fixed
 /// scenarios.
 const INCIDENT_SEEDS: u64 = 200;
-/// The number of histories of up to four steps, which take about 30 s on one core.
+/// The number of histories of up to four steps, which take about 40 s on one core.
 const HISTORIES: u64 = 112_320;
 /// The number of seeds on which the release check compares the engine with the plain task-per-key
 /// loop.

@@ -128,7 +128,7 @@ impl World {
         self.assign(0..QUEUES);
         // An unroutable message is retried until `give_up_after`, and only then needs the budget.
         let has_retries = self.setup.fault == Fault::Unroutable;
-        self.run_for(if has_retries { RECOVERY + GIVE_UP_AFTER } else { RECOVERY })?;
+        self.run(if has_retries { RECOVERY + GIVE_UP_AFTER } else { RECOVERY }, true)?;
         if self.first_of_a_key(Content::Invalid).is_some() {
             if !self.member.names_the_command() {
                 return self.expect_none(Content::Invalid, "and health names no command");
@@ -137,7 +137,7 @@ impl World {
             self.judge.record_lift(self.now);
             self.member.lift_budget(self.start + self.now);
             // Behind an open breaker, poison messages take some of the probes.
-            self.run_for(3 * RECOVERY)?;
+            self.run(3 * RECOVERY, true)?;
             self.expect_none(Content::Invalid, "after the command")?;
         }
         self.expect_none(Content::Healthy, "after the fault has ended")?;
@@ -233,13 +233,19 @@ impl World {
     }
 
     fn run_for(&mut self, time: Duration) -> Checked {
+        self.run(time, false)
+    }
+
+    /// Runs for this time. With `to_rest`, it then continues until no call can start.
+    fn run(&mut self, time: Duration, to_rest: bool) -> Checked {
         let end = self.now + time;
-        while self.now < end {
+        let mut is_busy = false;
+        while self.now < end || (to_rest && is_busy) {
             let now = self.start + self.now;
             let is_idle = self.is_idle();
             self.member.tick(is_idle, now);
             if is_idle {
-                self.now = end;
+                self.now = self.now.max(end);
                 break;
             }
             let next = self.member.next_call(now);
@@ -253,6 +259,7 @@ impl World {
                 record.is_finished = true;
                 self.judge.record_dead_letter(record, self.now)?;
             }
+            is_busy = next == Next::Call || !letters.is_empty();
             if let (Next::Wait(until), true) = (next, letters.is_empty()) {
                 let due = until.into_iter().chain(self.member.next_due()).min();
                 let due = due.map_or(end, |due| due.saturating_duration_since(self.start));

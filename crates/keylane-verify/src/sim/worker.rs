@@ -259,6 +259,9 @@ impl SimWorker {
         }
         let (length, shard) = (worker.call.len(), cell.index);
         for index in index..length {
+            if worker.has_ended_before(index) {
+                break;
+            }
             let end = if self.per_message { index + 1 } else { length };
             if !self.per_message {
                 let call = &worker.call;
