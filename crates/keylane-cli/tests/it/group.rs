@@ -3,6 +3,8 @@
 #[cfg(all(feature = "kafka", feature = "rocketmq"))]
 mod kafka;
 pub(crate) mod member;
+#[cfg(feature = "kafka")]
+mod reset;
 mod spellings;
 #[cfg(all(unix, feature = "kafka", feature = "rocketmq"))]
 mod state;

@@ -67,6 +67,24 @@ fn each_topic_of_a_pattern_is_sampled_and_has_its_own_evidence() {
 }
 
 #[test]
+fn a_filter_is_refused_only_if_it_passes_nothing_in_any_topic() {
+    let cluster = MockCluster::new(1).unwrap();
+    let servers = cluster.bootstrap_servers();
+    let producer = KafkaProducer::builder(&servers).build().unwrap();
+    for (topic, json) in [("in-a", r#"{"s": "paid"}"#), ("in-b", r#"{"s": "placed"}"#)] {
+        cluster.create_topic(topic, 1, 1).unwrap();
+        let record = || Record::to(topic).key(b"k").payload(json.as_bytes());
+        producer.send_all(|bulk| Ok((0..30).try_for_each(|_| bulk.push(record()))?)).unwrap();
+    }
+    let shell = Shell::new();
+    let options = format!("--kafka {servers} --group g --topic ^in- --to http://127.0.0.1:1");
+    let refused = format!("forward --admin false --probes false {options} --filter field:s=payed");
+    shell.fails(&refused, 2, "passes none of 60 sampled messages");
+    let _forwarder = run(&shell, &format!("{options} --filter field:s=paid"));
+    wait_until("the start", || shell.output().contains("source: kafka"));
+}
+
+#[test]
 fn a_topic_that_cannot_be_sampled_is_inconclusive() {
     let (cluster, url) = (MockCluster::new(2).unwrap(), Endpoint::start(|_| status(200)).url);
     let servers = cluster.bootstrap_servers();

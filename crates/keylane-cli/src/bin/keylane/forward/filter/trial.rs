@@ -132,7 +132,7 @@ impl Trial<'_> {
                 what += &format!("; none has the {kind} {name:?}{}", present.suggest(name));
             }
         }
-        Mismatch { what, fix: FIX_OR_DECLARE, level: Level::Mistake, replay: None }
+        Mismatch { what, logged: None, fix: FIX_OR_DECLARE, level: Level::Mistake, replay: None }
     }
 }
 
