@@ -195,33 +195,33 @@ impl fmt::Display for Error {
 impl fmt::Display for Kind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Kind::Config { option, value, allowed } => {
+            Self::Config { option, value, allowed } => {
                 write!(f, "option {option} is {value}; allowed: {allowed}")
             }
-            Kind::Thread { name, cause } => write!(f, "start thread {name}: {cause}"),
-            Kind::Source { error, report } => write!(f, "the source failed: {error}; {report}"),
-            Kind::Stopped { reason, report } => {
+            Self::Thread { name, cause } => write!(f, "start thread {name}: {cause}"),
+            Self::Source { error, report } => write!(f, "the source failed: {error}; {report}"),
+            Self::Stopped { reason, report } => {
                 write!(f, "stopped by the listener: {reason}; {report}")
             }
-            Kind::Incomplete { reason, report } => {
+            Self::Incomplete { reason, report } => {
                 write!(f, "stop_at_end cannot reach the end: {reason}; {report}")
             }
-            Kind::Interrupted { reason, report } => {
+            Self::Interrupted { reason, report } => {
                 write!(f, "the backfill is incomplete: stopped before the end ({reason}); {report}")
             }
-            Kind::Deadline { deadline, report } => {
+            Self::Deadline { deadline, report } => {
                 write!(f, "shutdown timed out after {deadline:?}; {report}")
             }
-            Kind::FinalCommit { report } => write!(f, "the final commit failed; {report}"),
-            Kind::Internal { what, report } => write!(f, "internal error: {what}; {report}"),
-            Kind::NoAnswer { waited } => {
+            Self::FinalCommit { report } => write!(f, "the final commit failed; {report}"),
+            Self::Internal { what, report } => write!(f, "internal error: {what}; {report}"),
+            Self::NoAnswer { waited } => {
                 write!(f, "the source did not return within {waited:?}; its thread was abandoned")
             }
-            Kind::InsideListener => f.write_str(
+            Self::InsideListener => f.write_str(
                 "stop requested; waiting for it inside a listener, observer or sink would deadlock",
             ),
             #[cfg(feature = "tokio")]
-            Kind::InsideRuntime => f.write_str(
+            Self::InsideRuntime => f.write_str(
                 "this would block the only thread of a tokio runtime, which async listeners need: await \
                  `shut_down` in place of `stop`, and `stopped` in place of `wait`",
             ),

@@ -8,6 +8,7 @@ use std::time::Duration;
 use keylane_source::*;
 
 use super::*;
+use crate::guarantee::Lane;
 use crate::script::Script;
 
 const LIMITS: FetchLimits = FetchLimits { messages: 100, bytes: 1 << 20 };
