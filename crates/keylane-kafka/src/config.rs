@@ -308,8 +308,8 @@ impl KafkaSourceBuilder {
     /// the broker rejects metadata as too long.
     ///
     /// The engine lists finished messages above the committed offset there, so that a restart does
-    /// not redeliver them. The last 32 characters identify the topic, so that an offset of a deleted
-    /// topic is not applied to a new one of the same name. A limit of 0 disables both.
+    /// not redeliver them. The last 32 characters identify the topic and its messages, so that
+    /// none is skipped after a recreation or a truncation. A limit of 0 disables both.
     #[must_use]
     pub fn metadata_max(mut self, characters: usize) -> Self {
         self.metadata_max = Some(characters);

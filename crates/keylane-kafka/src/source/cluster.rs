@@ -17,7 +17,7 @@ mod reach;
 mod rebootstrap;
 mod recreation;
 mod replacement;
-mod topic_id;
+mod stamp;
 
 use catalog::Catalog;
 pub(super) use catalog::Listing;
@@ -28,7 +28,7 @@ pub(super) use leaders::Leaders;
 use reach::Reachability;
 use recreation::Recreations;
 pub(super) use replacement::{Action, Cause, Replacement};
-pub(super) use topic_id::{ID_SUFFIX_LEN, TopicId, split_topic_id, with_topic_id};
+pub(super) use stamp::{LastRead, STAMP_LEN, Stamp, TopicId, without_stamp};
 
 /// What the source knows of the cluster: its reachability, its leaders, and which topics exist.
 pub(crate) struct Cluster {

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Instant;
 
-use super::cluster::ID_SUFFIX_LEN;
+use super::cluster::STAMP_LEN;
 use crate::config::Options;
 use crate::native::Tag;
 
@@ -54,7 +54,7 @@ impl Committer {
 
     /// Returns how much commit metadata the engine may use.
     pub(super) fn metadata_max(&self) -> usize {
-        self.metadata_max.saturating_sub(ID_SUFFIX_LEN)
+        self.metadata_max.saturating_sub(STAMP_LEN)
     }
 
     pub(super) fn has_refused(&self) -> bool {

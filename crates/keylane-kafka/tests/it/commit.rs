@@ -240,13 +240,22 @@ fn a_transaction_does_not_overtake_an_older_commit_of_its_partition() {
 #[test]
 fn metadata_that_is_too_long_halves_the_limit_once_for_all_partitions() {
     let cluster = Cluster::new(2);
+    cluster.fill(0, 0..1);
     let mut member = Member::joined(cluster.assigned(2), 2);
+    member.until("the topic's id is known", |m| m.count() == 1);
     let refused = RDKafkaRespErr::RD_KAFKA_RESP_ERR_OFFSET_METADATA_TOO_LARGE;
     cluster.fail(RDKafkaApiKey::OffsetCommit, &[refused]);
     member.source.commit(commit(queue(0), 1, &"m".repeat(2_000)));
     member.source.commit(commit(queue(1), 1, ""));
     member.until("both are answered", |m| m.results.len() == 2);
-    assert_eq!(member.source.metadata_max(), 1_000);
+    // The source's own suffix has 32 characters.
+    assert_eq!(member.source.metadata_max(), 2_032 / 2 - 32);
+
+    // A broker that refuses even the suffix gets no metadata.
+    cluster.fail(RDKafkaApiKey::OffsetCommit, &[refused]);
+    member.commit(commit(queue(0), 1, "")).unwrap_err();
+    member.commit(commit(queue(0), 1, "")).unwrap();
+    assert_eq!(member.source.metadata_max(), 0);
 }
 
 #[test]

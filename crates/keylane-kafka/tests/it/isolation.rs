@@ -65,7 +65,9 @@ fn an_output_to_a_missing_topic_blocks_only_its_key_until_the_topic_exists() {
         matches!(event, Event::CommitFailed { .. }) && event.to_string().contains("output topic")
     };
     assert_eq!(events.lock().iter().filter(is_rejected_commit).count(), 1);
-    let reader = |topic| KafkaSource::builder(cluster.servers(), "reader").assign([(topic, 0)]);
+    // The mock's transaction markers have no checksum.
+    let unchecked = KafkaSource::builder(cluster.servers(), "reader").set("check.crcs", "false");
+    let reader = |topic| unchecked.clone().assign([(topic, 0)]);
     Member::new(reader("out")).until("the other outputs are stored", |m| m.count() == 3);
     set_error(RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR);
     Member::new(reader("missing")).until("the last output is stored", |m| m.count() == 1);

@@ -154,6 +154,18 @@ fn a_replay_across_leader_epochs_is_no_truncation() {
     assert!(member.resets.is_empty(), "{:?}", member.resets);
 }
 
+#[test]
+fn a_takeover_under_a_new_leader_repeats_nothing() {
+    let cluster = Cluster::new_replicated();
+    produce(&cluster.producer(), "t", 0..1_100);
+    finish_all_but_one(cluster.assigned(1));
+    cluster.mock().partition_leader("t", 0, Some(2)).unwrap();
+    produce(&cluster.producer(), "t", 1_100..1_110);
+    let reader = Reader::start(cluster.assigned(1));
+    reader.await_number(1_109);
+    assert_eq!(reader.stop(), (vec![(1_100, 1_110)], vec![]));
+}
+
 mod real_broker {
     use super::*;
 

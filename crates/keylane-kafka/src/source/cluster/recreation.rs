@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use keylane_source::{Commit, QueueId, Watermark};
 
-use super::{Cluster, ID_SUFFIX_LEN, TopicId};
+use super::{Cluster, STAMP_LEN, Stamp, TopicId};
 use crate::source::context::Context;
 use crate::source::queues::{Phase, Queue, Queues};
 
@@ -81,7 +81,7 @@ impl Recreations {
     /// Returns the topic's current id, in the form that the group's commits have.
     fn current_id(&self, topic: &str) -> Option<TopicId> {
         let id = self.ids.get(topic)?;
-        Some(if self.uses_plain_ids { TopicId::plain(id) } else { self.qualify(id) })
+        Some(if self.uses_plain_ids { TopicId::Plain(id.clone()) } else { self.qualify(id) })
     }
 
     fn qualify(&self, topic_id: &str) -> TopicId {
@@ -92,13 +92,13 @@ impl Recreations {
     /// another cluster comes with an offset that was copied, and is valid.
     fn is_deleted(&self, topic: &str, id: &TopicId) -> bool {
         let Some(current) = self.ids.get(topic) else { return false };
-        match id.as_plain() {
-            Some(id) => {
+        match id {
+            TopicId::Plain(id) => {
                 id != current && (self.seen_ids.contains(id) || !self.foreign_ids.contains(id))
             }
-            None => {
+            TopicId::Qualified { .. } => {
                 let current = self.qualify(current);
-                *id != current && id.cluster() == current.cluster()
+                *id != current && id.shares_cluster_with(&current)
             }
         }
     }
@@ -178,10 +178,15 @@ impl Cluster {
         affected.map(|(queue, _)| queue).collect()
     }
 
-    /// Records the topic id of a partition's committed offset.
-    pub(crate) fn on_committed_id(&mut self, state: &mut Queue, id: TopicId) {
-        self.recreations.uses_plain_ids |= id.as_plain().is_some();
-        state.topic_id = Some(id);
+    /// Records the stamp of a partition's committed offset.
+    pub(crate) fn on_stamp(&mut self, state: &mut Queue, stamp: Stamp) {
+        let Stamp { topic_id, last_read } = stamp;
+        self.recreations.uses_plain_ids |= matches!(topic_id, TopicId::Plain(_));
+        // A mirror has its own leader epochs.
+        if topic_id.shares_cluster_with(&self.recreations.qualify(NO_ID)) {
+            state.history.inherit(last_read);
+        }
+        state.topic_id = Some(topic_id);
     }
 
     /// Whether the partition's offsets belong to a deleted topic. Otherwise the partition is given
@@ -218,7 +223,7 @@ impl Cluster {
                 "kafka: no topic id is known for {queue}; a recreated topic may go unnoticed"
             );
         }
-        if metadata_max < ID_SUFFIX_LEN {
+        if metadata_max < STAMP_LEN {
             return None;
         }
         let id = state.topic_id.clone()?;

@@ -16,7 +16,7 @@ use super::Committer;
 use super::outputs::Outgoing;
 use crate::acl;
 use crate::native::{Client, Code, Partition, Tag, list_at, list_committing};
-use crate::source::cluster::{Cluster, TopicId, with_topic_id};
+use crate::source::cluster::{Cluster, Stamp};
 use crate::source::context::Context;
 use crate::source::queues::{Epoch, Phase, Queues};
 use crate::source::requests::{Request, Requests};
@@ -34,7 +34,7 @@ pub(crate) struct Pending {
     /// the partition, or the commit was cancelled.
     epoch: Option<Epoch>,
     pub(super) leader_epoch: Option<i32>,
-    topic_id: Option<TopicId>,
+    stamp: Option<Stamp>,
     /// How often the commit was refused, or a lookup failed to show its outcome.
     pub(super) refused: u32,
     /// Whether the commit's topic needs a separate request, to find out which topic is unknown or
@@ -47,9 +47,13 @@ impl Pending {
         self.commit.queue
     }
 
-    /// Returns the commit as the broker stores it, with the topic id in its metadata.
+    /// Returns the commit as the broker stores it, with the stamp in its metadata.
     pub(super) fn to_stored(&self) -> Commit {
-        with_topic_id(self.commit.clone(), self.topic_id.as_ref())
+        let mut commit = self.commit.clone();
+        if let Some(stamp) = &self.stamp {
+            stamp.append_to(&mut commit);
+        }
+        commit
     }
 
     /// Whether the engine still owns the partition, in the epoch in which it requested the commit.
@@ -86,7 +90,11 @@ impl Committer {
         cluster.on_commit_sent(&commit, known.and_then(|state| state.stored), Instant::now());
         let leader_epoch = known.and_then(|state| state.leader_epochs.at(commit.watermark.into()));
         let topic_id = cluster.topic_id_to_commit(cx, commit.queue, self.metadata_max);
-        Pending { commit, epoch, leader_epoch, topic_id, refused: 0, is_alone: false }
+        let has_list = !commit.metadata.is_empty();
+        let last_read =
+            if has_list { known.and_then(|state| state.history.last_read()) } else { None };
+        let stamp = topic_id.map(|topic_id| Stamp { topic_id, last_read });
+        Pending { commit, epoch, leader_epoch, stamp, refused: 0, is_alone: false }
     }
 
     /// Makes the partition's queued commits fail instead of being sent.

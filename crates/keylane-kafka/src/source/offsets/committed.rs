@@ -8,7 +8,7 @@ use super::Offsets;
 use super::history::History;
 use crate::acl;
 use crate::native::{Code, Partition};
-use crate::source::cluster::{Cluster, Leaders, split_topic_id};
+use crate::source::cluster::{Cluster, Leaders, Stamp, without_stamp};
 use crate::source::context::Context;
 use crate::source::queues::{Epoch, Phase, Queues};
 use crate::source::requests::Request;
@@ -89,8 +89,8 @@ impl Offsets {
             state.history.on_committed(watermark, metadata);
             let found = result.iter().flatten().find(|one| one.queue == queue);
             state.leader_epochs.record(watermark.into(), found.and_then(|one| one.leader_epoch));
-            match found.and_then(|one| split_topic_id(&one.metadata).1) {
-                Some(id) => cluster.on_committed_id(state, id),
+            match found.and_then(|one| Stamp::of(&one.metadata, watermark)) {
+                Some(stamp) => cluster.on_stamp(state, stamp),
                 None => is_stale = cluster.recreations().is_stale(queue, watermark, now),
             }
         } else if matches!(committed, Committed::None) {
@@ -153,7 +153,7 @@ pub(crate) fn committed_of(
         (Err(code), _) => failed(&format!("{code}{}", acl::to_consume(code, group, queue.topic()))),
         (Ok(()), None) => Committed::None,
         (Ok(()), Some(watermark)) => {
-            Committed::At { watermark, metadata: split_topic_id(&one.metadata).0.to_owned() }
+            Committed::At { watermark, metadata: without_stamp(&one.metadata).to_owned() }
         }
     }
 }

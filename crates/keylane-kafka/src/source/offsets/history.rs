@@ -9,6 +9,7 @@
 //! | this member | evidence | outcome |
 //! | --- | --- | --- |
 //! | has read the lost messages | an offset has a higher leader epoch than before, or the log ends earlier | a reset at the offset where the log diverges |
+//! | has not | an offset has a higher leader epoch than the commit's [`LastRead`] | the same |
 //! | has not | the log ends below the end of the engine's list of finished messages | the engine discards that list |
 //!
 //! Only an offset lookup is trusted to show that the log has become shorter. The end offset in a
@@ -22,6 +23,7 @@ use keylane_source::{Offset, Position, Watermark};
 
 use super::leader_epochs::LeaderEpochs;
 use crate::native::Tag;
+use crate::source::cluster::LastRead;
 
 /// The most unacknowledged commits that are remembered.
 const COMMITS_MAX: usize = 64;
@@ -33,6 +35,8 @@ pub(crate) struct History {
     epochs: LeaderEpochs,
     /// The commits with metadata that the broker may have stored, oldest first.
     commits: Vec<KnownCommit>,
+    /// How far the senders of the group's commit had read.
+    inherited: Option<LastRead>,
     ends: Ends,
 }
 
@@ -73,7 +77,22 @@ impl History {
             Some(_) => {}
             None => self.epochs.clear(),
         }
+        self.inherited = None;
         self.on_commit_sent(watermark, metadata);
+    }
+
+    /// Records the last read message of the commit that was passed to `on_committed`.
+    pub(crate) fn inherit(&mut self, last_read: Option<LastRead>) {
+        self.inherited = last_read;
+    }
+
+    /// Returns the highest message that this member, or one whose list it has inherited, has read.
+    pub(crate) fn last_read(&self) -> Option<LastRead> {
+        let own = |end| Some(LastRead { end, leader_epoch: self.epochs.at(end)? });
+        self.inherited
+            .into_iter()
+            .chain(self.epochs.end().and_then(own))
+            .max_by_key(|read| read.end)
     }
 
     pub(crate) fn on_commit_sent(&mut self, watermark: Watermark, metadata: &str) {
@@ -115,7 +134,10 @@ impl History {
         last: Offset,
         epoch: Option<i32>,
     ) -> Option<Position> {
-        if self.epochs.at(first.next()).is_some_and(|before| epoch > Some(before)) {
+        // Leader epochs never fall within a log, so the inherited one bounds all earlier offsets.
+        let inherited = self.inherited.filter(|read| first.next() <= read.end);
+        let before = self.epochs.at(first.next()).or(inherited.map(|read| read.leader_epoch));
+        if before.is_some_and(|before| epoch > Some(before)) {
             return Some(first.into());
         }
         if Some(last.next()) > self.epochs.end() {
@@ -169,6 +191,7 @@ impl History {
             known.former_epochs.get_or_insert_with(|| self.epochs.clone());
         }
         self.epochs.record(to, self.epochs.at(to));
+        self.inherited = None;
         self.ends = Ends::default();
     }
 }

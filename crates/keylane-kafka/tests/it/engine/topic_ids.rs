@@ -68,7 +68,7 @@ fn a_successor_ignores_a_commit_that_belongs_to_a_deleted_topic() {
 #[test]
 fn a_commit_from_another_cluster_is_valid() {
     let Some(stage) = Stage::new("copied-commit", 1, &[]) else { return };
-    stage.recreate_with_commit(";topic-id=00000000.0000000000000");
+    stage.recreate_with_commit(";topic-id=.AAAAAAAAAAAAAAAAAAAAA");
     assert_eq!(stage.consume(stage.assigned()), 500);
     // The group's own commits have replaced the foreign id.
     stage.recreate_with_commit(&stage.metadata());

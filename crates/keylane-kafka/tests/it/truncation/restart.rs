@@ -28,7 +28,7 @@ fn await_list(broker: &Broker, group: &str) {
     wait_for("the list is committed", || {
         let before = metadata();
         std::thread::sleep(Duration::from_millis(1_200));
-        !before.is_empty() && before == metadata()
+        before.starts_with("keylane") && before == metadata()
     });
 }
 
@@ -71,6 +71,8 @@ fn messages_at_reused_offsets_are_not_skipped() {
     let deployed = Reader::observed(member("deployed"), stay_away);
     wait_for("the deployed member has read", || deployed.consumer.metrics().pulled >= 1_000);
     finish_all_but_one(source("replaced").assign([(topic, 0)]));
+    // Its next owner starts only after the partition has grown past its old end.
+    finish_all_but_one(source("refilled").assign([(topic, 0)]));
     prompt.await_number(1_099);
     late.await_number(1_099);
     await_list(&broker, &group("prompt"));
@@ -85,14 +87,15 @@ fn messages_at_reused_offsets_are_not_skipped() {
     assert!(late.truncations.lock().is_empty(), "it has returned too early");
     produce(&broker.producer(), topic, 2_000..2_700);
     drop(closed);
+    let refilled = Reader::start(source("refilled").assign([(topic, 0)]));
 
-    let results = [prompt, late, deployed, successor].map(|reader| {
+    let results = [prompt, late, deployed, refilled, successor].map(|reader| {
         reader.await_number(2_699);
         reader.stop()
     });
     // A member that has read the lost messages finds where the log diverges.
     let exact = (vec![(0, STUCK), (STUCK + 1, 1_100), (2_000, 2_700)], vec![600]);
-    let repeated = (vec![(STUCK + 1, 600), (2_000, 2_700)], vec![STUCK]);
+    let repeated = (vec![(STUCK + 1, 600), (2_000, 2_700)], vec![STUCK, 600]);
     let only_new = (vec![(2_000, 2_700)], vec![600]);
-    assert_eq!(results, [exact.clone(), exact, only_new, repeated]);
+    assert_eq!(results, [exact.clone(), exact, only_new.clone(), only_new, repeated]);
 }

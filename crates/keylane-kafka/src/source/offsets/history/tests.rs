@@ -97,3 +97,26 @@ fn an_end_is_lower_only_if_a_new_lookup_and_a_fetch_agree() {
     }
     assert!(!reassigned("").awaits_lookup());
 }
+
+#[test]
+fn an_inherited_leader_epoch_is_passed_on_until_it_shows_a_truncation() {
+    let inherited = Some(LastRead { end: at(1_100), leader_epoch: 2 });
+    let successor = || {
+        let mut history = reassigned("another member's");
+        history.inherit(inherited);
+        assert_eq!(read(&mut history, 100..300, 1), None);
+        assert_eq!(read(&mut history, 300..600, 2), None);
+        assert_eq!(history.last_read(), inherited);
+        history
+    };
+    let mut intact = successor();
+    assert_eq!(read(&mut intact, 600..1_100, 2), None);
+    assert_eq!(read(&mut intact, 1_100..1_200, 3), None);
+    assert_eq!(intact.last_read(), Some(LastRead { end: at(1_200), leader_epoch: 3 }));
+
+    let mut refilled = successor();
+    assert_eq!(read(&mut refilled, 600..1_300, 3), Some(600));
+    refilled.truncate(at(600));
+    assert_eq!(read(&mut refilled, 600..700, 3), None);
+    assert_eq!(refilled.last_read(), Some(LastRead { end: at(700), leader_epoch: 3 }));
+}
