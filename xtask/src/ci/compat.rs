@@ -49,12 +49,13 @@ pub(super) fn run(_: Depth) -> Ended<Done> {
     let changelog = fs::read_to_string(root().join("CHANGELOG.md"));
     let changelog = changelog.map_err(|error| Failure::other("CHANGELOG.md", error))?;
     let pages = released_pages()?;
-    check_exceptions(EXCEPTIONS, &pages, &changelog)?;
     let mut libraries = format!("-Ldependency={}\n", target_folder().join("debug/deps").display());
     for Library { name, file } in Library::all()? {
         libraries += &format!("--extern={name}={}\n", file.display());
     }
-    compile(&pages, EXCEPTIONS, &libraries).map(|()| Done::Passed)
+    // Compile first: the broken blocks show which steps the changelog needs.
+    compile(&pages, EXCEPTIONS, &libraries)?;
+    check_exceptions(EXCEPTIONS, &pages, &changelog).map(|()| Done::Passed)
 }
 
 /// Reads the latest release's pages that have Rust blocks.
