@@ -233,7 +233,7 @@ impl Keys {
             }
             Some(Field::Header(_)) => "correct key_header",
             None if self.is_rocketmq => {
-                "set rocketmq.key to sharding_key_or_queue, which keeps each queue's order, or \
+                "set rocketmq.key to sharding_key, which keeps each queue's order, or \
                  select a key with key_field or key_header"
             }
             Some(Field::Key) | None => "select a key with key_field or key_header",
@@ -244,7 +244,7 @@ impl Keys {
     pub(crate) fn fix_for_unique(&self) -> String {
         let fix = match self.is_rocketmq && self.routing.key.is_none() {
             true => {
-                "set rocketmq.key to sharding_key_or_queue, which keeps each queue's order, or \
+                "set rocketmq.key to sharding_key, which keeps each queue's order, or \
                  select the entity with key_field or key_header"
             }
             false => "select the entity with key_field or key_header",

@@ -1,8 +1,10 @@
 //! Turns settings into the engine's options, on top of the safe defaults.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use keylane::{Options, Tenants};
+use serde_json::Value;
 
 use crate::field::{Field, IdentityVersion, Routing, take_json, tenant_of};
 use crate::keys::KeyWatch;
@@ -131,15 +133,24 @@ fn origin(settings: &mut Settings) -> Result<Option<Field>, Error> {
     Field::prefixed(&text).map(Some).ok_or_else(invalid)
 }
 
-/// Returns the setting `rocketmq.key` if the source is RocketMQ, the only one with a choice of
-/// keys. The table `rocketmq` was validated earlier.
+/// Returns the settings `key` of the table `rocketmq` if that is the source, the only one with a
+/// choice of keys. The table `rocketmq` was validated earlier.
 fn source_key(settings: &Settings) -> Result<Option<String>, Error> {
     let [rocketmq, kafka, log] = ["rocketmq", "kafka", "log"].map(|it| settings.layer(it));
     if rocketmq <= kafka.max(log) {
         return Ok(None);
     }
-    let key: Option<serde_json::Value> = settings.get("rocketmq.key")?;
-    Ok(Some(key.unwrap_or_else(|| "sharding_key_or_keys".into()).to_string()))
+    // The default selects the same keys as this rule, and the engine records the order itself.
+    let key: Option<Value> = settings.get("rocketmq.key")?;
+    let key = key.filter(|key| key != "sharding_key").unwrap_or("sharding_key_or_keys".into());
+    let mut text = key.to_string();
+    let topics: Option<BTreeMap<String, Value>> = settings.get("rocketmq.topics")?;
+    for (topic, table) in topics.unwrap_or_default() {
+        if let Some(key) = table.get("key") {
+            text += &format!("; {topic}: {key}");
+        }
+    }
+    Ok(Some(text))
 }
 
 /// Reads `{of}_field` and `{of}_header`, where `of` is `key` or `tenant`. If both are set, the one
@@ -175,7 +186,12 @@ mod tests {
         let names = ["sharding_key_or_keys", "sharding_key_or_queue", "keys", "first_key"];
         let mut all = names.map(|name| stored(("rocketmq.key", name))).to_vec();
         all.extend(["a", "b"].map(|name| stored(("rocketmq.key.property", name))));
-        assert_eq!(stored(("shards", "2")), all[0]);
+        all.extend(["keys", "first_key"].map(|name| stored(("rocketmq.topics.t.key", name))));
+        for same in
+            [("shards", "2"), ("rocketmq.key", "sharding_key"), ("rocketmq.topics.t.filter", "a")]
+        {
+            assert_eq!(stored(same), all[0]);
+        }
         for (index, one) in all.iter().enumerate() {
             assert!(all[..index].iter().all(|other| one.0 != other.0 && one.1 != other.1));
             // Earlier releases stored no version, whatever the key was.

@@ -79,6 +79,11 @@ pub(crate) trait Broker: Send + Sync {
         None
     }
 
+    /// Returns the source's default order, if that can put messages in their queue's lane.
+    fn default_order(&self) -> Option<Arc<dyn keylane::source::DefaultOrder>> {
+        None
+    }
+
     /// Returns whether the group has a broker-side filter, which a [client](Self::client) does not
     /// apply.
     fn has_filter(&self) -> bool {

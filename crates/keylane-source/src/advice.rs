@@ -2,18 +2,14 @@
 //!
 //! **This is not a stable API.**
 
-use crate::{Message, Position, QueueId};
+use crate::{Position, QueueId};
 
 /// A condition for which [`Source::advice`](crate::Source::advice) may know a fix.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
-pub enum Symptom<'a> {
+pub enum Symptom {
     /// Most messages have no key.
     NoKeys,
-    /// The topic's keys never repeat, and this message is an example. A source suggests a fix only
-    /// if it had to guess which property is the key. If the producer chose the queue by this key,
-    /// no ordering is lost, even if the key is unique.
-    UniqueKeys(&'a Message),
     /// Another member holds a queue's lock.
     RefusedLock,
     /// The engine's list of finished messages reaches up to `end`, and the engine is about to skip

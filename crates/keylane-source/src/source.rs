@@ -162,7 +162,7 @@ pub trait Source: Send {
     /// Returns a source-specific fix to include in the engine's warning about a symptom. Not a
     /// stable API. Default: `None`.
     #[doc(hidden)]
-    fn advice(&self, _symptom: crate::advice::Symptom<'_>) -> Option<&'static str> {
+    fn advice(&self, _symptom: crate::advice::Symptom) -> Option<&'static str> {
         None
     }
 
@@ -296,7 +296,7 @@ impl<S: Source + ?Sized> Source for Box<S> {
         (**self).final_metadata_max()
     }
 
-    fn advice(&self, symptom: crate::advice::Symptom<'_>) -> Option<&'static str> {
+    fn advice(&self, symptom: crate::advice::Symptom) -> Option<&'static str> {
         (**self).advice(symptom)
     }
 

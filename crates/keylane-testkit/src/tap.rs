@@ -286,7 +286,7 @@ impl<S: Source, T: Tap> Source for Tapped<S, T> {
         if limit == source.metadata_max() { source.final_metadata_max() } else { limit }
     }
 
-    fn advice(&self, symptom: keylane_source::advice::Symptom<'_>) -> Option<&'static str> {
+    fn advice(&self, symptom: keylane_source::advice::Symptom) -> Option<&'static str> {
         self.0.source.advice(symptom)
     }
 

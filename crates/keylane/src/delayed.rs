@@ -299,7 +299,7 @@ impl<S: Source> Source for Delayed<S> {
         self.source.final_metadata_max()
     }
 
-    fn advice(&self, symptom: keylane_source::advice::Symptom<'_>) -> Option<&'static str> {
+    fn advice(&self, symptom: keylane_source::advice::Symptom) -> Option<&'static str> {
         self.source.advice(symptom)
     }
 

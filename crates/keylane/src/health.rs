@@ -146,8 +146,7 @@ pub enum ProblemKind {
     /// Most messages of a topic have no key and run one at a time, and
     /// [`no_key`](crate::ConsumerBuilder::no_key) is not set.
     KeyMissing,
-    /// Every message of a topic has a new key, so no order is kept. Outside a service, this is
-    /// checked only for RocketMQ's `KEYS` while the source's key is not set.
+    /// Every message of a topic has a new key, so no order is kept. Only a service checks this.
     KeysNeverRepeat,
 }
 

@@ -142,7 +142,7 @@ fn kafka_gets_outputs_and_a_compressed_dead_letter_from_the_settings() {
 }
 
 #[test]
-fn rocketmq_keeps_a_queue_selectors_order_with_the_setting_that_the_check_names() {
+fn rocketmq_keeps_a_queue_selectors_order_by_default() {
     let Some((servers, topic)) = broker("KEYLANE_ROCKETMQ") else { return };
     let client = Client::new([&servers]).unwrap();
     let route = client.create_topic(&topic, 2).unwrap();
@@ -153,15 +153,15 @@ fn rocketmq_keeps_a_queue_selectors_order_with_the_setting_that_the_check_names(
             steps.map(|it| Outgoing::new(it.clone()).key(it.replace(' ', "-"))).collect();
         batch.chunks(50).for_each(|batch| _ = client.send_batch(*queue, batch).unwrap());
     }
-    let (source, key) =
-        (("rocketmq.servers", &*servers), ("rocketmq.key", "sharding_key_or_queue"));
-    check(&topic, &[source], &["repeats"], "set rocketmq.key to sharding_key_or_queue");
-    check(&topic, &[source, key], &[], "600 messages have 2 distinct keys");
+    let source = ("rocketmq.servers", &*servers);
+    check(&topic, &[source], &[], "600 messages have 2 distinct keys");
+    let own_key = format!("rocketmq.topics.{topic}.key");
+    check(&topic, &[source, (&own_key, "keys")], &[], "600 messages have 600 distinct keys");
     check(&topic, &[source, ("topic", &format!("{topic}-missing"))], &["topic"], "-missing");
     assert_eq!(client.committed(&topic, route.readable()[0]).unwrap().map_or(0, |it| it.get()), 0);
 
     let seen = Arc::new(Mutex::new(BTreeMap::<String, String>::new()));
-    let launch = service(&topic, &[source, key, ("failure.backoff.first", "1ms")]);
+    let launch = service(&topic, &[source, ("failure.backoff.first", "1ms")]);
     let (runtime, running) = start(launch.run(Arc::clone(&seen), async |payload, call| {
         let (order, step) = str::from_utf8(&payload).unwrap().split_once(' ').unwrap();
         if step == "0" && call.attempt() == 1 {

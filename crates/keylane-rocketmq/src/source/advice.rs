@@ -2,7 +2,7 @@
 
 use keylane_source::advice::Symptom;
 
-pub(super) fn advice(symptom: Symptom<'_>) -> Option<&'static str> {
+pub(super) fn advice(symptom: Symptom) -> Option<&'static str> {
     match symptom {
         Symptom::NoKeys => Some(
             "correct this topic's Config::key or topic_key; the default, KeyFrom::ShardingKey, \

@@ -104,7 +104,7 @@ impl Source for RocketMqSource {
         if self.metadata_max() > 0 { FINAL_METADATA_MAX } else { 0 }
     }
 
-    fn advice(&self, symptom: Symptom<'_>) -> Option<&'static str> {
+    fn advice(&self, symptom: Symptom) -> Option<&'static str> {
         // The engine asks for a key-related fix only if it orders messages by the source's keys.
         if matches!(symptom, Symptom::NoKeys) {
             self.queue_keys.mark_keys_used();

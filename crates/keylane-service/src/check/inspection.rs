@@ -11,6 +11,7 @@ use std::thread::Builder;
 use std::time::{Duration, Instant};
 
 use keylane::StartFrom;
+use keylane::source::DefaultOrder;
 use keylane::source::TopicClient;
 use parking_lot::Mutex;
 
@@ -47,8 +48,8 @@ pub(super) struct Inspection {
     /// Whether the forwarder would post payloads undecoded only because `payload_format` is not
     /// set.
     is_raw_by_default: bool,
-    /// Whether the source is RocketMQ and no setting selects the routing key.
-    has_rocketmq_default_key: bool,
+    /// The source's default order, unless a setting selects the routing key.
+    default_order: Option<Arc<dyn DefaultOrder>>,
     concurrency: usize,
     start: Instant,
 }
@@ -82,9 +83,10 @@ impl Inspection {
                 && settings.layer("payload_format").is_none(),
             start_from: settings.get("start_from").ok().flatten().unwrap_or_default(),
             concurrency: settings.get("concurrency_limit").ok().flatten().unwrap_or(workers),
-            has_rocketmq_default_key: broker.name().kind == "rocketmq"
-                && watch.keys().is_own_key()
-                && settings.layer("rocketmq.key").is_none(),
+            default_order: match watch.keys().routing.key {
+                None => broker.default_order(),
+                Some(_) => None,
+            },
             topics: Arc::default(),
             state: Mutex::new(state),
             broker,

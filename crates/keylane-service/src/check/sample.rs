@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use keylane::Message;
 use keylane::source::analysis::{KeyStats, REPEAT_WARNING_MIN, Sample, predict};
+use keylane::source::{DefaultOrder, Lane};
 use serde_json::json;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -73,6 +74,7 @@ pub(super) enum Rarity {
 pub(super) struct Tally<'a> {
     topic: &'a str,
     keys: &'a Keys,
+    default_order: Option<&'a dyn DefaultOrder>,
     verify: &'a Verify,
     sample: Sample,
     undecodable: Lacking,
@@ -87,16 +89,20 @@ pub(super) struct Tally<'a> {
     /// The hashes of the messages' own keys (not their routing keys), and the number of messages
     /// that repeat such a key.
     own_keys: (HashSet<u64>, usize),
-    /// The number of messages that have no sharding key, and so use RocketMQ's `KEYS` as their key.
-    with_lookup_key: usize,
     rarity: Rarity,
 }
 
 impl<'a> Tally<'a> {
-    pub(super) fn new(topic: &'a str, keys: &'a Keys, verify: &'a Verify) -> Self {
+    pub(super) fn new(
+        topic: &'a str,
+        keys: &'a Keys,
+        default_order: Option<&'a dyn DefaultOrder>,
+        verify: &'a Verify,
+    ) -> Self {
         Self {
             topic,
             keys,
+            default_order,
             verify,
             sample: Sample::default(),
             undecodable: Lacking::default(),
@@ -108,7 +114,6 @@ impl<'a> Tally<'a> {
             barriers: 0,
             distinct: HashSet::new(),
             own_keys: (HashSet::new(), 0),
-            with_lookup_key: 0,
             rarity: Rarity::Unknown,
         }
     }
@@ -136,10 +141,12 @@ impl<'a> Tally<'a> {
         !hardly_repeat(self.own_keys.1, self.keyed())
     }
 
-    /// Returns whether most keys come from RocketMQ's `KEYS`, which is meant for lookups, not for
-    /// ordering.
-    pub(super) fn has_lookup_keys(&self) -> bool {
-        self.with_lookup_key * 2 > self.keyed()
+    /// Returns whether the source's default order keeps this message in its queue's lane.
+    fn is_in_queue_lane(&self, message: &Message) -> bool {
+        let Some(order) = self.default_order else { return false };
+        (message.key().is_some() || !self.keys.allows_keyless)
+            && order.applies_to(message.queue())
+            && order.lane(message) == Lane::Queue
     }
 
     pub(super) fn has_key_of(&self, message: &Message) -> bool {
@@ -161,16 +168,15 @@ impl<'a> Tally<'a> {
         };
         self.undecodable.add(message, error.as_deref());
 
-        let key = routing.find_key(message);
+        let key = match self.is_in_queue_lane(message) {
+            true => Ok(Some(message.queue().to_string().into_bytes().into())),
+            false => routing.find_key(message),
+        };
         match &key {
             Ok(Some(key)) => {
                 self.keyless.add(message, None);
                 let (seen, repeats) = &mut self.own_keys;
                 *repeats += usize::from(message.key().is_some_and(|it| !seen.insert(xxh3_64(it))));
-                let lacks = |name| message.headers().last(name).is_none();
-                self.with_lookup_key += usize::from(
-                    lacks("__SHARDINGKEY") && lacks("SHARDING_KEY") && lacks("__LITE_TOPIC"),
-                );
                 self.doubts.add(routing, message, key);
                 if error.is_none() && self.keys.orders_tombstone(message) {
                     self.doubts.add_tombstone(routing.identity_by_own_key(message).is_some());

@@ -56,7 +56,7 @@ macro_rules! forward_source {
             self.$source.final_metadata_max()
         }
 
-        fn advice(&self, symptom: keylane::source::advice::Symptom<'_>) -> Option<&'static str> {
+        fn advice(&self, symptom: keylane::source::advice::Symptom) -> Option<&'static str> {
             self.$source.advice(symptom)
         }
 

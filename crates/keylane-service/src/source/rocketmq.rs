@@ -7,7 +7,7 @@ use keylane::rocketmq::service::{hold_back_while, share_state_topic, write_state
 use keylane::rocketmq::{
     Access, Client, Config, KeyFrom, RocketMqDeadLetters, RocketMqSource, RocketMqTopics,
 };
-use keylane::source::TopicClient;
+use keylane::source::{DefaultOrder, Source, TopicClient};
 use keylane::{BoxError, Position, QueueId};
 
 use super::{Broker, ClientFactory, Opened, Sink, SourceName, Subscription};
@@ -23,9 +23,16 @@ pub(super) struct RocketMq {
     group: String,
     access: Access,
     config: Config,
-    key: KeyFrom,
     has_filter: bool,
     letters: Option<Letters>,
+    topics: Topics,
+}
+
+/// How the clients outside the group read and write topics.
+#[derive(Clone)]
+struct Topics {
+    key: KeyFrom,
+    topic_keys: Vec<(String, KeyFrom)>,
     state_topic: Option<String>,
 }
 
@@ -59,6 +66,10 @@ impl RocketMq {
         let access = table.access(settings)?;
         let config = Config::new(&table.servers, &group).access(access.clone());
         let mut config = table.subscribe(config, &subscription.topics, settings)?;
+        let topic_keys = table.topic_keys(&subscription.topics, settings);
+        for (topic, key) in &topic_keys {
+            config = config.topic_key(topic, key.clone());
+        }
         if let (Some(topic), None) = (&subscription.state_topic, subscription.handover.off) {
             let holds_back = Arc::clone(&subscription.handover.holds_back);
             config = hold_back_while(share_state_topic(config, topic), holds_back);
@@ -67,13 +78,16 @@ impl RocketMq {
             subscription.handover.max_age.into_iter().fold(config, Config::handover_max_age);
         Ok(Self {
             config: table.tune(config, settings)?,
-            key: table.key().unwrap_or_default(),
+            topics: Topics {
+                key: table.key(),
+                topic_keys,
+                state_topic: subscription.state_topic.clone(),
+            },
             has_filter: table.has_filter(),
             servers: table.servers,
             group,
             access,
             letters,
-            state_topic: subscription.state_topic.clone(),
         })
     }
 
@@ -108,11 +122,16 @@ impl RocketMq {
     }
 }
 
-fn topic_client(client: Client, key: &KeyFrom, state_topic: Option<&str>) -> Box<dyn TopicClient> {
-    let topics = RocketMqTopics::new(client).key_from(key.clone());
-    match state_topic {
-        Some(topic) => Box::new(write_state_topic(topics, topic)),
-        None => Box::new(topics),
+impl Topics {
+    fn client(&self, client: Client) -> Box<dyn TopicClient> {
+        let mut topics = RocketMqTopics::new(client).key_from(self.key.clone());
+        for (topic, key) in &self.topic_keys {
+            topics = topics.topic_key(topic, key.clone());
+        }
+        match &self.state_topic {
+            Some(topic) => Box::new(write_state_topic(topics, topic)),
+            None => Box::new(topics),
+        }
     }
 }
 
@@ -157,14 +176,17 @@ impl Broker for RocketMq {
     /// Creates a client that does not use the service's group name. A broker reports an offset
     /// reset to only one pull request of the group, and that must be the consumer's request.
     fn client(&self) -> Result<Box<dyn TopicClient>, BoxError> {
-        Ok(topic_client(self.connect()?, &self.key, self.state_topic.as_deref()))
+        Ok(self.topics.client(self.connect()?))
     }
 
     fn client_factory(&self) -> Result<Option<ClientFactory>, BoxError> {
         let client = self.connect()?;
-        let key = self.key.clone();
-        let state_topic = self.state_topic.clone();
-        Ok(Some(Box::new(move || topic_client(client.clone(), &key, state_topic.as_deref()))))
+        let topics = self.topics.clone();
+        Ok(Some(Box::new(move || topics.client(client.clone()))))
+    }
+
+    fn default_order(&self) -> Option<Arc<dyn DefaultOrder>> {
+        RocketMqSource::new(self.config.clone()).ok()?.default_order()
     }
 
     fn has_filter(&self) -> bool {

@@ -186,7 +186,7 @@ impl Source for Gated {
         self.source.final_metadata_max()
     }
 
-    fn advice(&self, symptom: keylane::source::advice::Symptom<'_>) -> Option<&'static str> {
+    fn advice(&self, symptom: keylane::source::advice::Symptom) -> Option<&'static str> {
         self.source.advice(symptom)
     }
 

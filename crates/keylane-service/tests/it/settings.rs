@@ -212,6 +212,7 @@ fn rocketmq_secrets_come_from_files_and_options_reach_the_client() {
         ("rocketmq.allocation", "by-circle"),
         ("rocketmq.unreadable", "as_stored"),
         ("rocketmq.topics.a.sql", "amount > 100"),
+        ("rocketmq.topics.a.key", "keys"),
         ("rocketmq.topics.b.tags", "paid,v=2"),
     ];
     let requests = on_broker("rocketmq", &all, 1).unwrap();
@@ -227,6 +228,16 @@ fn rocketmq_secrets_come_from_files_and_options_reach_the_client() {
         (&[("rocketmq.filter", "paid"), ("rocketmq.sql", "a > 1")], "set only one"),
         (&[("rocketmq.topics.b.filter", "amount > 100")], "subscribe_sql"),
         (&[("rocketmq.key", "queue")], "sharding_key_or_queue"),
+        (&[("rocketmq.topics.b.key", "queue")], "sharding_key_or_queue"),
+        // A topic that sets only its key keeps the common filter.
+        (
+            &[
+                ("rocketmq.filter", "a b"),
+                ("rocketmq.topics.a.key", "keys"),
+                ("rocketmq.topics.b.key", "keys"),
+            ],
+            "subscribe_tags",
+        ),
         (&[("rocketmq.client_id", "a\u{1}")], "client_id"),
         (&[("rocketmq.lock_lease", "1h")], "lock_lease: 3600s is not within"),
         (&[("rocketmq.pull_bytes", "1Gi")], "pull_bytes"),

@@ -89,8 +89,8 @@ struct SourceFlags {
     /// KEYLANE_ROCKETMQ_CA=FILE for TLS
     #[arg(long, value_name = "HOST:PORT", conflicts_with = "log")]
     rocketmq: Option<String>,
-    /// The key of a RocketMQ message: sharding_key_or_queue for a producer with a queue selector, keys
-    /// or first_key [default: sharding_key_or_keys]
+    /// The key of a RocketMQ message: keys or first_key if KEYS identifies the entity [default:
+    /// sharding_key, and messages without one keep their queue's order]
     #[arg(long, value_name = "KEY", conflicts_with_all = ["kafka", "properties", "log"])]
     rocketmq_key: Option<String>,
     /// The folder of an embedded log that no process has open

@@ -90,7 +90,12 @@ impl Inspection {
         Sampled {
             older: pairs.map(|(all, tail)| (all.0, all.1.start..tail.1.start)).collect(),
             newest,
-            tally: Tally::new(topic, self.watch.keys(), &self.verify),
+            tally: Tally::new(
+                topic,
+                self.watch.keys(),
+                self.default_order.as_deref(),
+                &self.verify,
+            ),
             fates: Fates::default(),
             states: States::default(),
             partitions: HashMap::new(),
@@ -214,8 +219,7 @@ impl Inspection {
     ) -> Rarity {
         // Look for evidence that the key is badly chosen. Without it, keys that never repeat may
         // just belong to entities that have had one message each so far.
-        let is_suspect =
-            tally.own_keys_repeat() || (self.has_rocketmq_default_key && tally.has_lookup_keys());
+        let is_suspect = tally.own_keys_repeat();
         if self.watch.keys().is_own_key()
             && self.kafka_client().is_some_and(|mut it| start::is_compacted(&mut *it, topic))
         {

@@ -20,7 +20,7 @@ pub(super) struct Table {
     filter: Option<String>,
     tags: Option<Vec<String>>,
     sql: Option<String>,
-    topics: BTreeMap<String, Filter>,
+    topics: BTreeMap<String, TopicTable>,
     access_key: Option<String>,
     access_key_file: Option<PathBuf>,
     secret_key: Option<String>,
@@ -52,9 +52,18 @@ pub(super) struct Table {
 
 type SetTime = fn(Config, Duration) -> Config;
 
-/// Which messages of a topic the group gets.
-#[derive(Default, Clone, PartialEq, Deserialize)]
+/// The settings that one topic overrides.
+#[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields, default)]
+struct TopicTable {
+    key: Option<KeyName>,
+    filter: Option<String>,
+    tags: Option<Vec<String>>,
+    sql: Option<String>,
+}
+
+/// Which messages of a topic the group gets.
+#[derive(Default, PartialEq)]
 struct Filter {
     filter: Option<String>,
     tags: Option<Vec<String>>,
@@ -64,6 +73,7 @@ struct Filter {
 #[derive(Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum KeyName {
+    ShardingKey,
     ShardingKeyOrKeys,
     ShardingKeyOrQueue,
     Keys,
@@ -130,14 +140,35 @@ impl Table {
         Err(settings.invalid("rocketmq.tls", "this program was built without the feature tls"))
     }
 
-    pub(super) fn key(&self) -> Option<KeyFrom> {
-        self.key.as_ref().map(|key| match key {
-            KeyName::ShardingKeyOrKeys => KeyFrom::ShardingKeyOrKeys,
-            KeyName::ShardingKeyOrQueue => KeyFrom::ShardingKeyOrQueue,
-            KeyName::Keys => KeyFrom::Keys,
-            KeyName::FirstKey => KeyFrom::FirstKey,
-            KeyName::Property(name) => KeyFrom::Property(name.clone()),
-        })
+    pub(super) fn key(&self) -> KeyFrom {
+        self.key.as_ref().map(KeyName::rule).unwrap_or_default()
+    }
+
+    /// Returns the topics that have a key of their own.
+    pub(super) fn topic_keys(
+        &self,
+        topics: &[String],
+        settings: &Settings,
+    ) -> Vec<(String, KeyFrom)> {
+        let own_key = |topic: &String| {
+            let (_, key) = self.of_topic(topic, settings, |table| table.key.as_ref())?;
+            Some((topic.clone(), key.rule()))
+        };
+        topics.iter().filter_map(own_key).collect()
+    }
+
+    /// Returns a setting of this topic's own, with the name of its table. If two spellings of the
+    /// topic have it, the higher settings layer wins.
+    fn of_topic<'a, T>(
+        &'a self,
+        topic: &str,
+        settings: &Settings,
+        read: impl Fn(&'a TopicTable) -> Option<T>,
+    ) -> Option<(String, T)> {
+        let tables = self.topics.iter().filter(|(name, _)| is_named(topic, name));
+        let found = tables
+            .filter_map(|(name, table)| Some((format!("rocketmq.topics.{name}"), read(table)?)));
+        found.max_by_key(|(table, _)| settings.layer(table))
     }
 
     /// Returns the filter for topics that have no filter of their own.
@@ -151,7 +182,8 @@ impl Table {
                 it.filter.as_ref().is_some_and(|it| !["", "*"].contains(&it.trim()));
             has_expression || it.tags.is_some() || it.sql.is_some()
         };
-        excludes(&self.default_filter()) || self.topics.values().any(excludes)
+        let mut own = self.topics.values().filter_map(TopicTable::filter);
+        excludes(&self.default_filter()) || own.any(|filter| excludes(&filter))
     }
 
     pub(super) fn subscribe(
@@ -160,10 +192,6 @@ impl Table {
         topics: &[String],
         settings: &Settings,
     ) -> Result<Config, Error> {
-        // A topic name from an environment variable is in lower case, and cannot contain a hyphen.
-        let is_named = |topic: &str, name: &str| {
-            topic == name || topic.to_lowercase().replace('-', "_") == name
-        };
         if let Some(name) =
             self.topics.keys().find(|name| !topics.iter().any(|it| is_named(it, name)))
         {
@@ -171,9 +199,7 @@ impl Table {
             return Err(settings.invalid(&format!("rocketmq.topics.{name}"), problem));
         }
         for topic in topics {
-            let own = self.topics.iter().filter(|(name, _)| is_named(topic, name));
-            let own = own.map(|(name, filter)| (format!("rocketmq.topics.{name}"), filter.clone()));
-            let own = own.max_by_key(|(table, _)| settings.layer(table));
+            let own = self.of_topic(topic, settings, TopicTable::filter);
             let (table, filter) = own.unwrap_or(("rocketmq".to_owned(), self.default_filter()));
             config = match (filter.filter, filter.tags, filter.sql) {
                 (filter, None, None) => config.subscribe(topic, filter.as_deref().unwrap_or("*")),
@@ -195,7 +221,7 @@ impl Table {
             let invalid = |error| settings.invalid(&format!("rocketmq.properties.{name}"), error);
             config = config.set(&java_name(&name), &value).map_err(invalid)?;
         }
-        config = self.key().into_iter().fold(config, Config::key);
+        config = config.key(self.key());
         config = self.client_id.iter().fold(config, Config::client_id);
         config = self.retries.into_iter().fold(config, Config::retries);
         config = self.pull_messages.into_iter().fold(config, Config::pull_messages);
@@ -232,6 +258,33 @@ impl Table {
         }
         Ok(config)
     }
+}
+
+impl TopicTable {
+    /// Returns `None` if the table sets only the key, so that the common filter applies.
+    fn filter(&self) -> Option<Filter> {
+        let Self { key, filter, tags, sql } = self;
+        let own = Filter { filter: filter.clone(), tags: tags.clone(), sql: sql.clone() };
+        (key.is_none() || own != Filter::default()).then_some(own)
+    }
+}
+
+impl KeyName {
+    fn rule(&self) -> KeyFrom {
+        match self {
+            Self::ShardingKey => KeyFrom::ShardingKey,
+            Self::ShardingKeyOrKeys => KeyFrom::ShardingKeyOrKeys,
+            Self::ShardingKeyOrQueue => KeyFrom::ShardingKeyOrQueue,
+            Self::Keys => KeyFrom::Keys,
+            Self::FirstKey => KeyFrom::FirstKey,
+            Self::Property(name) => KeyFrom::Property(name.clone()),
+        }
+    }
+}
+
+/// A topic's name from an environment variable is in lower case, and cannot contain a hyphen.
+fn is_named(topic: &str, name: &str) -> bool {
+    topic == name || topic.to_lowercase().replace('-', "_") == name
 }
 
 /// Converts a lower-cased variable name to the Java client's property name: `pull_batch_size`

@@ -6,11 +6,10 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use ahash::RandomState;
 use keylane_source::advice::{KeyAdvice, Symptom};
-use keylane_source::analysis::{REPEAT_SAMPLE_MIN, REPEAT_WARNING_MIN, Repeats, Share};
+use keylane_source::analysis::{REPEAT_SAMPLE_MIN, Repeats, Share};
 use keylane_source::{Message, Source};
 
 use crate::config::Config;
@@ -22,8 +21,6 @@ use crate::pipeline::shared::chunk::{Route, Target};
 /// The maximum number of messages sampled per topic and tick.
 const SAMPLE_MAX: usize = 1_000;
 const TOPICS_MAX: usize = 32;
-/// How long a low-volume topic's keys get to repeat before a warning is logged.
-const REPEAT_TIMEOUT: Duration = Duration::from_secs(3);
 
 const FIX_FOR_NO_KEYS: &str = "set no_key to NoKey::ByQueue, which keeps each partition's order, or select a key with route_by";
 
@@ -51,9 +48,6 @@ struct Topic {
     keyless: Share,
     repeats: Repeats,
     fix_for_no_keys: Option<&'static str>,
-    /// Set if the source has only guessed which field of a message is its key. Holds the time at
-    /// which the guess was first noticed, and the fix to suggest if the guessed keys never repeat.
-    guess: Option<(Instant, &'static str)>,
     warned: Vec<ProblemKind>,
 }
 
@@ -85,7 +79,6 @@ impl KeyWatch {
         &'a mut self,
         admission: &'a mut A,
         source: &dyn Source,
-        now: Instant,
     ) -> Option<Sampled<'a, A>> {
         let first = admission.waiting().first().filter(|_| self.expected.is_ordered_by_key)?;
         let name = first.queue().topic();
@@ -98,34 +91,32 @@ impl KeyWatch {
         }
         if topic.sampled == 0 && self.expected.uses_own_keys {
             topic.fix_for_no_keys = source.advice(Symptom::NoKeys);
-            topic.guess =
-                topic.guess.or_else(|| Some((now, source.advice(Symptom::UniqueKeys(first))?)));
         }
-        let counts_repeats = (topic.guess.is_some() || self.expected.layer.is_some())
-            && !matches!(topic.repeats, Repeats::Proven);
+        let counts_repeats =
+            self.expected.layer.is_some() && !matches!(topic.repeats, Repeats::Proven);
         Some(Sampled { admission, topic, hasher: counts_repeats.then_some(&self.hasher) })
     }
 
     /// Reports a topic's findings right after sampling, because a short-lived consumer may stop
     /// before the next tick.
-    pub(super) fn warn(&mut self, name: &'static str, now: Instant, report: impl FnMut(Event)) {
+    pub(super) fn warn(&mut self, name: &'static str, report: impl FnMut(Event)) {
         if let Some(topic) = self.topics.get_mut(name) {
-            topic.warn(name, &self.expected, now, report);
+            topic.warn(name, &self.expected, report);
         }
     }
 
     /// Starts a new sample for each topic, and reports the warnings that have become due.
-    pub(super) fn tick(&mut self, now: Instant, mut report: impl FnMut(Event)) {
+    pub(super) fn tick(&mut self, mut report: impl FnMut(Event)) {
         for (name, topic) in &mut self.topics {
             topic.sampled = 0;
-            topic.warn(name, &self.expected, now, &mut report);
+            topic.warn(name, &self.expected, &mut report);
         }
     }
 
     pub(super) fn problems(&self) -> impl Iterator<Item = Problem> {
         let missing = self.expected.layer.as_ref().and_then(|layer| layer.missing_field());
         let of_topics = self.topics.iter().flat_map(|(name, topic)| {
-            let found = topic.findings(name, &self.expected, REPEAT_SAMPLE_MIN, &[]);
+            let found = topic.findings(name, &self.expected, &[]);
             found.map(move |(kind, what)| Problem::new(kind, None, format!("{name}: {what}")))
         });
         missing
@@ -153,18 +144,8 @@ impl Topic {
         }
     }
 
-    fn warn(
-        &mut self,
-        name: &'static str,
-        expected: &Expected,
-        now: Instant,
-        mut report: impl FnMut(Event),
-    ) {
-        // If the source has guessed the wrong key, messages lose their order. So warn on less
-        // evidence than a health problem requires.
-        let is_due = self.guess.is_some_and(|(since, _)| now >= since + REPEAT_TIMEOUT);
-        let keys_min = if is_due { REPEAT_WARNING_MIN } else { REPEAT_SAMPLE_MIN };
-        for (kind, what) in self.findings(name, expected, keys_min, &self.warned) {
+    fn warn(&mut self, name: &'static str, expected: &Expected, mut report: impl FnMut(Event)) {
+        for (kind, what) in self.findings(name, expected, &self.warned) {
             self.warned.push(kind);
             report(Event::UnsuitableKeys { topic: name, what });
         }
@@ -174,15 +155,13 @@ impl Topic {
         &self,
         name: &str,
         expected: &Expected,
-        keys_min: usize,
         except: &[ProblemKind],
     ) -> impl Iterator<Item = (ProblemKind, String)> + use<> {
         let find = |kind, describe: &dyn Fn() -> Option<String>| {
             if except.contains(&kind) { None } else { Some((kind, describe()?)) }
         };
         let keyless = find(ProblemKind::KeyMissing, &|| self.describe_keyless(name, expected));
-        let unique =
-            find(ProblemKind::KeysNeverRepeat, &|| self.describe_unique(name, expected, keys_min));
+        let unique = find(ProblemKind::KeysNeverRepeat, &|| self.describe_unique(name, expected));
         keyless.into_iter().chain(unique)
     }
 
@@ -198,12 +177,11 @@ impl Topic {
         Some(format!("{percent} % of the messages have no key, and run one at a time: {fix}"))
     }
 
-    fn describe_unique(&self, name: &str, expected: &Expected, min: usize) -> Option<String> {
-        let count = self.repeats.unique(min)?;
-        let (fix, key) = match &expected.layer {
-            Some(layer) => (layer.for_unique_keys(name)?, layer.key_name()),
-            None => (self.guess?.1.to_owned(), "message key".to_owned()),
-        };
+    fn describe_unique(&self, name: &str, expected: &Expected) -> Option<String> {
+        let count = self.repeats.unique(REPEAT_SAMPLE_MIN)?;
+        let layer = expected.layer.as_ref()?;
+        let fix = layer.for_unique_keys(name)?;
+        let key = layer.key_name();
         Some(format!("the {key} has not repeated in {count} messages, so no order is kept: {fix}"))
     }
 }

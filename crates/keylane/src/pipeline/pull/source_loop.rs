@@ -505,7 +505,7 @@ impl SourceLoop {
                 shared.reports.defer(Event::SourceThreadSaturated { is_routing });
             }
         }
-        self.keys.tick(now, |event| shared.reports.defer(event));
+        self.keys.tick(|event| shared.reports.defer(event));
         let locked_out = self.queues.iter().filter(|queue| queue.is_locked_out()).count();
         if let Some(event) =
             self.lock_wait.update(locked_out, source.advice(Symptom::RefusedLock), now)

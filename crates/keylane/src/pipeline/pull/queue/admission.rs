@@ -222,9 +222,9 @@ impl Queue {
         // A barrier message needs no key, so leave it out of the sample that detects missing keys.
         let may_sample = !reading.barriers.may_run();
         let mut route = |admission: &mut Admission<'_>, routed: &mut RoutedAhead| {
-            if may_sample && let Some(mut sampled) = cx.keys.sample(admission, cx.source, cx.now) {
+            if may_sample && let Some(mut sampled) = cx.keys.sample(admission, cx.source) {
                 cx.order.admit(slot, &mut sampled, routed, states.as_ref());
-                cx.keys.warn(id.topic(), cx.now, |event| cx.shared.reports.defer(event));
+                cx.keys.warn(id.topic(), |event| cx.shared.reports.defer(event));
             } else {
                 cx.order.admit(slot, admission, routed, states.as_ref());
             }
