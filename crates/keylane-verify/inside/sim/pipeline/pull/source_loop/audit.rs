@@ -138,7 +138,8 @@ impl SourceLoop {
             } else if limit == Some(Limit::ParkedMemory) {
                 continue; // It counts the overhead of each message, which `has_room` does not.
             }
-            if has_room && tracker.span() < config.span_max {
+            let fits = queue.next_size().is_none_or(|size| size <= config.in_flight_bytes_max / 2);
+            if has_room && fits && tracker.span() < config.span_max {
                 starved.push(waits());
             }
         }
