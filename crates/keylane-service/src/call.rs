@@ -118,12 +118,17 @@ impl<S> Call<S> {
 
     /// Returns the bytes by which the message is ordered. They are equal for all messages of an
     /// entity, even if a schema change or a tombstone gives a message a different
-    /// [`key`](Self::key).
+    /// [`key`](Self::key). They are the queue's name if the source orders the message by its queue,
+    /// as RocketMQ does without a sharding key.
     ///
     /// Use them to group the messages of a batch. Do not store them: two entities can share them,
     /// and they can differ between releases.
     pub fn ordering_key(&self) -> Option<Cow<'_, [u8]>> {
-        self.key().map(|key| self.shared.routing.identity(&self.message, key))
+        let routing = &self.shared.routing;
+        if routing.queue_lanes.contains(&self.message) {
+            return Some(self.message.queue().to_string().into_bytes().into());
+        }
+        self.key().map(|key| routing.identity(&self.message, key))
     }
 
     /// Returns an id that stays the same across retries, restarts, seeks, dead-lettering and

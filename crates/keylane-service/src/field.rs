@@ -10,11 +10,13 @@ use crate::{Error, Settings};
 pub(crate) use keylane_identity::{IdentityVersion, Record};
 pub(crate) use labels::{key_of, tenant_of};
 pub(crate) use payload::Payload;
+pub(crate) use queue_lanes::QueueLanes;
 pub(crate) use scanner::{Found, NotJson};
 
 mod identity;
 mod labels;
 mod payload;
+mod queue_lanes;
 mod scanner;
 
 /// The segments of a JSON pointer.
@@ -196,6 +198,7 @@ pub(crate) struct Routing {
     pub(crate) identity_version: IdentityVersion,
     /// The location of the event id from which the origin id is derived.
     pub(crate) origin: Option<Field>,
+    pub(crate) queue_lanes: QueueLanes,
 }
 
 impl Routing {
@@ -230,7 +233,7 @@ impl Routing {
 
     fn hash(&self, identity_version: IdentityVersion) -> u32 {
         // Destructure exhaustively, so that a new setting cannot be forgotten. The tenant settings
-        // are omitted because the engine stores them itself.
+        // and the source's order are omitted because the engine stores them itself.
         let Self {
             key,
             registry,
@@ -239,6 +242,7 @@ impl Routing {
             tenant: _,
             topics_are_tenants: _,
             origin: _,
+            queue_lanes: _,
             identity_version: _,
         } = self;
         stored_hash(&format!(

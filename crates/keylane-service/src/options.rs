@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use keylane::{Options, Tenants};
+use keylane::source::Source;
+use keylane::{Consumer, Options, Tenants};
 use serde_json::Value;
 
-use crate::field::{Field, IdentityVersion, Routing, take_json, tenant_of};
+use crate::field::{Field, IdentityVersion, QueueLanes, Routing, take_json, tenant_of};
 use crate::keys::KeyWatch;
 use crate::launch::Builder;
 use crate::rules::{RateSpec, tenant_limits};
@@ -32,6 +33,9 @@ struct TenantsTable {
 pub(crate) struct EngineOptions {
     options: Options,
     tenants: Option<Tenants>,
+    /// Whether the source is RocketMQ or the program's own. Kafka's default order is only a part of
+    /// the service's normalization.
+    may_order_by_queue: bool,
     pub(crate) routing: Arc<Routing>,
 }
 
@@ -40,6 +44,7 @@ impl EngineOptions {
     pub(crate) fn read(
         settings: &mut Settings,
         has_sink: bool,
+        has_own_source: bool,
         registry: Option<SchemaRegistry>,
     ) -> Result<Self, Error> {
         let table: TenantsTable = settings.take("tenants")?.unwrap_or_default();
@@ -55,6 +60,7 @@ impl EngineOptions {
             has_exact_keys: settings.take("exact_keys")? == Some(true),
             identity_version: IdentityVersion::default(),
             origin: origin(settings)?,
+            queue_lanes: QueueLanes::default(),
         });
         let tenants = table.tenants(&routing, settings)?;
         let with_sink = if has_sink { defaults::WITH_SINK } else { &[] };
@@ -69,10 +75,16 @@ impl EngineOptions {
         }
         let can_be_off =
             |name: &str| name.contains('.') || OPTIONAL.split(' ').any(|it| it == name);
-        Ok(Self { options: settings.rest(can_be_off)?, tenants, routing })
+        let may_order_by_queue = has_own_source || routing.source_key.is_some();
+        Ok(Self { options: settings.rest(can_be_off)?, tenants, may_order_by_queue, routing })
     }
 
-    pub(crate) fn apply(&self, mut builder: Builder, watch: &Arc<KeyWatch>) -> Builder {
+    /// Creates the engine's builder with these options.
+    pub(crate) fn builder(&self, source: Box<dyn Source>, watch: &Arc<KeyWatch>) -> Builder {
+        // A selected key replaces the source's order. So does the service's own normalization of
+        // keys, but not for the messages that the source orders by queue.
+        let order = if self.routing.key.is_none() { source.default_order() } else { None };
+        let mut builder = Consumer::builder(source);
         if self.routing.key.is_some() {
             // The routing function never returns an error, because the engine would retry the
             // message. A malformed message is dead-lettered later instead, when it is decoded for
@@ -86,7 +98,8 @@ impl EngineOptions {
             let identity = routing.identity(message, key);
             (*identity != *key).then(|| identity.into_owned())
         });
-        if self.routing.source_key.is_some() {
+        if let Some(order) = order.filter(|_| self.may_order_by_queue) {
+            self.routing.queue_lanes.adopt(order);
             builder = builder.keep_queue_lanes();
         }
         let former = Routing { identity_version: IdentityVersion::V1, ..(*self.routing).clone() };
@@ -177,7 +190,7 @@ mod tests {
         let settings = Settings::new().set("rocketmq.servers", "127.0.0.1:1", "test");
         let mut settings = settings.set(setting.0, setting.1, "test");
         settings.take::<serde::de::IgnoredAny>("rocketmq").unwrap();
-        let routing = EngineOptions::read(&mut settings, false, None).unwrap().routing;
+        let routing = EngineOptions::read(&mut settings, false, false, None).unwrap().routing;
         (settings.get("route_version").unwrap(), routing.fingerprint())
     }
 

@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use keylane::Consumer;
 use keylane::source::Source;
 
 use super::{Builder, Concurrency, Customize, IsState, Parts};
@@ -104,7 +103,7 @@ impl Plan {
         let is_state = keeps_newest.then(|| parts.is_state.unwrap_or_else(|| Box::new(|_| true)));
         let registry = schemas.open(&mut settings)?;
         let keys = KeySettings::read(&mut settings, barrier, registry.clone())?;
-        let options = EngineOptions::read(&mut settings, has_sink, registry)?;
+        let options = EngineOptions::read(&mut settings, has_sink, broker.is_none(), registry)?;
         let keys = keys.with(Arc::clone(&options.routing), is_rocketmq, customize.is_some());
         let stop_timeout = settings.duration("stop_timeout")?.unwrap_or(STOP_TIMEOUT);
         let workers = match concurrency {
@@ -150,7 +149,7 @@ impl EnginePlan {
         source: Box<dyn Source>,
         sink: Option<Sink>,
     ) -> Result<Builder, Error> {
-        let mut builder = self.options.apply(Consumer::builder(source), &self.watch);
+        let mut builder = self.options.builder(source, &self.watch);
         if let Some(is_state) = self.is_state.clone() {
             let watch = Arc::clone(&self.watch);
             builder = builder.newest_per_key(move |it| is_state(it) && watch.may_be_state(it));

@@ -4,6 +4,7 @@ mod distinct;
 mod identity;
 mod missing;
 mod origin;
+mod queues;
 mod released;
 
 use std::sync::Arc;
