@@ -22,6 +22,7 @@ use crate::{Access, Error};
 mod calls;
 mod denials;
 mod exclusive;
+mod frames;
 mod link;
 mod pool;
 mod route;
@@ -95,8 +96,10 @@ pub(crate) enum Connection {
     Shared,
     /// A connection that carries no other request until the response has arrived: see [`pool`].
     Exclusive,
-    /// A second connection, shared by the requests whose responses must not delay responses on the
-    /// main connection.
+    /// A connection for long polls, and for other pulls that should not wait behind a backlog. All
+    /// its polls can return large messages at once, which must not delay the renewal of locks.
+    Live,
+    /// A connection for the pulls of backlogs.
     Bulk,
 }
 
@@ -114,7 +117,9 @@ struct Inner {
     pool: Mutex<Pool<Link, exclusive::Waiting>>,
     /// At most one link to each address, for [`Connection::Bulk`].
     bulk: Mutex<Pool<Link, Infallible>>,
-    /// The cached routes. This mutex is locked before `links`, `pool` and `bulk`.
+    /// The same for [`Connection::Live`].
+    live: Mutex<Pool<Link, Infallible>>,
+    /// The cached routes. This mutex is locked before `links` and the pools.
     routes: Mutex<Routes>,
     is_proxied: AtomicBool,
     alive: Mutex<Option<ThreadGuard>>,
@@ -179,6 +184,7 @@ impl Client {
             links: Mutex::new(Some(HashMap::new())),
             pool: Mutex::new(Pool::new()),
             bulk: Mutex::new(Pool::new()),
+            live: Mutex::new(Pool::new()),
             routes: Mutex::default(),
             is_proxied: AtomicBool::new(false),
             alive: Mutex::new(Some(alive)),
@@ -219,6 +225,7 @@ impl Client {
         let link = match connection {
             Connection::Shared => self.link(address),
             Connection::Exclusive => return self.call_exclusively(address, request, call),
+            Connection::Live => self.0.live.lock().share(address, Instant::now(), open),
             Connection::Bulk => self.0.bulk.lock().share(address, Instant::now(), open),
         };
         let (link, reservation) = match link {
@@ -336,6 +343,17 @@ impl Client {
         Ok(links.entry(address.to_owned()).or_insert(slot).share())
     }
 
+    /// Returns whether the response to a long poll may be waiting behind others. Through a proxy,
+    /// long polls use the shared connection.
+    pub(crate) fn are_polls_congested(&self, address: &str, now: Instant) -> bool {
+        if let Some(link) = self.0.live.lock().first(address) {
+            return link.is_congested(now);
+        }
+        let links = self.0.links.lock();
+        let shared = links.as_ref().and_then(|links| links.get(address));
+        shared.is_some_and(|slot| slot.link().is_congested(now))
+    }
+
     /// Makes each later blocking pull use an exclusive connection: see [`pool`].
     pub(crate) fn set_proxied(&self) {
         self.0.is_proxied.store(true, Ordering::Relaxed);
@@ -358,6 +376,7 @@ impl Client {
         }
         self.0.pool.lock().close_idle(Instant::now());
         self.0.bulk.lock().close_idle(Instant::now());
+        self.0.live.lock().close_idle(Instant::now());
     }
 
     fn open_link(&self, address: &str, listen: Arc<dyn LinkListener>) -> Result<Link, Error> {
@@ -377,6 +396,7 @@ impl Client {
         let pool = std::mem::replace(&mut *self.0.pool.lock(), Pool::new());
         drop(pool);
         *self.0.bulk.lock() = Pool::new();
+        *self.0.live.lock() = Pool::new();
         match self.0.threads.recv_deadline(deadline) {
             Err(crossbeam_channel::RecvTimeoutError::Timeout) => {
                 Err(Error::timeout("close: a thread is still connecting or writing; it ends later"))

@@ -35,6 +35,7 @@ pub fn pull(bytes: &[u8]) {
     let [code, next, body @ ..] = bytes else { return };
     let fields = [("nextBeginOffset", *next), ("minOffset", 0), ("maxOffset", 255)];
     let frame = Frame {
+        transfer_time: std::time::Duration::ZERO,
         code: i32::from(*code % 32),
         opaque: 1,
         flag: 1,

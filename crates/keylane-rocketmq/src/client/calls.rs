@@ -39,37 +39,45 @@ impl Drop for Reply {
 /// to this much later. A response that newer ones have overtaken counts as lost.
 const OVERTAKEN_MAX: Duration = Duration::from_secs(1);
 
+/// A frame that takes this long to arrive shows a narrow link. A full response does at 20 Mbit/s.
+const SLOW_FRAME: Duration = Duration::from_millis(100);
+/// How long a connection counts as congested after a slow frame. A proxy discards the responses
+/// behind such a frame, and a discarded long poll takes about this long to time out.
+const CONGESTION_LASTS: Duration = Duration::from_secs(12);
+
 /// How long a call waits for its response.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Timeout {
     total: Duration,
     /// If set, the call waits beyond `total` until its connection has been silent for this long.
     silence: Option<Duration>,
+    /// The part of `total` for which the broker may hold the request.
+    held: Duration,
 }
 
 impl Timeout {
     pub(crate) fn fixed(total: Duration) -> Self {
-        Self { total, silence: None }
+        Self { total, silence: None, held: Duration::ZERO }
     }
 
     /// The timeout of a request with a large response, which the broker may hold for `held`. The
     /// call does not expire while its response, or one before it, is arriving: a retry would only
     /// send the same bytes again.
     pub(crate) fn of_transfer(held: Duration, timeout: Duration) -> Self {
-        Self { total: held + timeout, silence: Some(timeout) }
+        Self { total: held + timeout, silence: Some(timeout), held }
     }
 }
 
 pub(crate) struct Call {
     pub(crate) sent: Instant,
     pub(crate) deadline: Instant,
-    silence: Option<Duration>,
+    timeout: Timeout,
     pub(crate) reply: Reply,
 }
 
 impl Call {
     pub(crate) fn new(sent: Instant, timeout: Timeout, reply: Reply) -> Self {
-        Self { sent, deadline: sent + timeout.total, silence: timeout.silence, reply }
+        Self { sent, deadline: sent + timeout.total, timeout, reply }
     }
 
     /// Returns the call with a callback that `wrap` builds around the present one.
@@ -79,8 +87,8 @@ impl Call {
 
     /// Returns a function that creates a call with the same deadline.
     pub(crate) fn repeater(&self) -> impl FnOnce(Reply) -> Self + use<> {
-        let Self { sent, deadline, silence, .. } = *self;
-        move |reply| Self { sent, deadline, silence, reply }
+        let Self { sent, deadline, timeout, .. } = *self;
+        move |reply| Self { sent, deadline, timeout, reply }
     }
 }
 
@@ -103,6 +111,9 @@ pub(crate) struct Calls {
     /// When the newest request with a response was sent.
     newest_answered: Option<Instant>,
     has_received: bool,
+    /// Whether a part of a frame has arrived.
+    is_receiving: bool,
+    congested_until: Option<Instant>,
 }
 
 impl Calls {
@@ -116,6 +127,8 @@ impl Calls {
             last_received_at: None,
             newest_answered: None,
             has_received: false,
+            is_receiving: false,
+            congested_until: None,
         }
     }
 
@@ -142,6 +155,7 @@ impl Calls {
             return None;
         }
         self.connection = None;
+        self.is_receiving = false;
         self.next_expiry_check = None;
         Some(self.waiting.drain().map(|(_, call)| call).collect())
     }
@@ -178,11 +192,21 @@ impl Calls {
     /// Records that bytes have arrived, which shows that the connection is alive.
     pub(crate) fn record_bytes(&mut self, now: Instant) {
         self.last_received_at = Some(now);
+        self.is_receiving = true;
     }
 
     /// Records that a whole frame has arrived, which shows that the peer speaks the protocol.
-    pub(crate) fn record_frame(&mut self) {
+    pub(crate) fn record_frame(&mut self, transfer_time: Duration, now: Instant) {
         self.has_received = true;
+        self.is_receiving = false;
+        if transfer_time >= SLOW_FRAME {
+            self.congested_until = Some(now + CONGESTION_LASTS);
+        }
+    }
+
+    /// Returns whether a frame is arriving, or a recent one was slow.
+    pub(crate) fn is_congested(&self, now: Instant) -> bool {
+        self.is_receiving || self.congested_until.is_some_and(|until| now < until)
     }
 
     /// Returns whether any connection of this link has ever received a frame.
@@ -202,9 +226,11 @@ impl Calls {
             return (Vec::new(), false);
         }
         for call in self.waiting.values_mut() {
-            let is_overtaken = self.newest_answered > Some(call.sent + OVERTAKEN_MAX);
+            // Newer requests are expected to overtake a long poll while the broker holds it.
+            let served_by = call.sent + call.timeout.held + OVERTAKEN_MAX;
+            let is_overtaken = self.newest_answered > Some(served_by);
             if let (Some(silence), Some(heard), false) =
-                (call.silence, self.last_received_at, is_overtaken)
+                (call.timeout.silence, self.last_received_at, is_overtaken)
             {
                 call.deadline = call.deadline.max(heard + silence);
             }
@@ -304,6 +330,37 @@ mod tests {
             }
             assert_eq!(expired_at, [if is_overtaken { 5 } else { 25 }]);
         }
+    }
+
+    #[test]
+    fn a_long_poll_is_overtaken_only_by_a_request_from_after_its_hold() {
+        for (other_sent, expected) in [(7, 25), (8, 11)] {
+            let start = Instant::now();
+            let mut calls = Calls::new();
+            calls.connected();
+            let timeout = Timeout::of_transfer(Duration::from_secs(6), Duration::from_secs(5));
+            register(&mut calls, Call::new(start, timeout, Reply::new(|_| {})));
+            let other = register(&mut calls, call(at(start, other_sent), 5));
+            calls.answered(other);
+            let mut expired_at = Vec::new();
+            for second in 9..30 {
+                calls.record_bytes(at(start, second.min(20)));
+                expired_at.extend(calls.expire(at(start, second)).0.iter().map(|_| second));
+            }
+            assert_eq!(expired_at, [expected]);
+        }
+    }
+
+    #[test]
+    fn a_connection_is_congested_during_any_frame_and_after_a_slow_one() {
+        let start = Instant::now();
+        let mut calls = Calls::new();
+        calls.record_bytes(start);
+        assert!(calls.is_congested(start));
+        calls.record_frame(SLOW_FRAME / 2, start);
+        assert!(!calls.is_congested(start));
+        calls.record_frame(SLOW_FRAME, start);
+        assert!(calls.is_congested(at(start, 11)) && !calls.is_congested(at(start, 12)));
     }
 
     #[test]

@@ -14,7 +14,7 @@
 //! 3. A connection that receives an undecodable frame is closed, because the start of the next
 //!    frame is unknown.
 
-use std::io::{self, BufReader, BufWriter, Read, Write};
+use std::io::{self, BufWriter, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::sync::Arc;
 use std::thread;
@@ -24,6 +24,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
 use parking_lot::Mutex;
 
 use super::calls::{Call, Calls, ConnectionId, Reply};
+use super::frames::Frames;
 use super::stream::{Security, Stream};
 use crate::Error;
 use crate::channel::receive;
@@ -129,6 +130,10 @@ impl Link {
     /// Returns the open connection, if the server has sent something on it.
     pub(crate) fn working_connection(&self) -> Option<ConnectionId> {
         self.calls.lock().working_connection()
+    }
+
+    pub(crate) fn is_congested(&self, now: Instant) -> bool {
+        self.calls.lock().is_congested(now)
     }
 
     pub(crate) fn replay(&self, frame: Frame, reply: Reply) {
@@ -366,9 +371,9 @@ impl Read for Input<'_> {
 
 /// Reads until the connection ends, and reports its end.
 fn read(shared: &Shared, connection: ConnectionId, stream: Stream) {
-    let mut input = BufReader::with_capacity(64 * 1024, Input { stream, calls: &shared.calls });
+    let mut input = Frames::new(Input { stream, calls: &shared.calls });
     let error = loop {
-        match Frame::read_from(&mut input) {
+        match input.read() {
             Ok(Some(frame)) => handle_frame(shared, frame),
             Ok(None) => break "connection closed".to_owned(),
             Err(error) => break error.to_string(),
@@ -386,7 +391,7 @@ fn read(shared: &Shared, connection: ConnectionId, stream: Stream) {
 }
 
 fn handle_frame(shared: &Shared, frame: Frame) {
-    shared.calls.lock().record_frame();
+    shared.calls.lock().record_frame(frame.transfer_time, Instant::now());
     if frame.is_response() {
         let call = shared.calls.lock().answered(frame.opaque);
         match call {

@@ -146,6 +146,11 @@ impl<L, R> Pool<L, R> {
         }
     }
 
+    /// Returns the link that [`Self::share`] uses, if it exists.
+    pub(super) fn first(&self, address: &str) -> Option<&L> {
+        self.servers.get(address)?.slots.first().map(Slot::link)
+    }
+
     /// Removes a link whose connection has failed. Returns the number of links beside which it was
     /// opened.
     pub(super) fn remove(&mut self, address: &str, reservation: &Reservation) -> Option<usize> {

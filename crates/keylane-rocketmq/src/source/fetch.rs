@@ -197,9 +197,7 @@ impl Member {
         now: Instant,
     ) {
         self.fetcher.backlog_pulls -= 1;
-        let budget = self.fetcher.budget(id);
-        budget.set_proxy_round_trip(self.group.proxy_round_trip(id));
-        budget.release(permit, transfer, now);
+        self.fetcher.budget(id).release(permit, transfer, now);
     }
 
     /// Scans for lagging queues that deliver nothing. A queue with an error is reported already.

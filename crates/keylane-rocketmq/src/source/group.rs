@@ -359,11 +359,6 @@ impl Group {
         self.brokers.get(address).is_some_and(|broker| broker.proxy.is_some())
     }
 
-    /// Returns the round-trip time to the proxy through which the queue is read, if it is known.
-    pub(crate) fn proxy_round_trip(&self, queue: QueueId) -> Option<Duration> {
-        self.brokers.get(self.master_of(queue)?)?.proxy.as_ref()?.round_trip()
-    }
-
     fn proxy(&mut self, address: &str) -> Option<&mut Proxy> {
         self.brokers.get_mut(address)?.proxy.as_mut()
     }
@@ -372,7 +367,7 @@ impl Group {
     /// heartbeat or rebalance detects the problem.
     pub(crate) fn members_polled(&mut self, address: &str, list: Option<&[String]>, now: Instant) {
         if let Some(proxy) = self.proxy(address) {
-            proxy.end_poll(list.is_some(), now);
+            proxy.end_poll();
         }
         if list.is_some_and(|list| self.proxy(address).is_some_and(|p| p.update_members(list))) {
             self.notified(now);

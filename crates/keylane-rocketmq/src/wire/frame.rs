@@ -12,6 +12,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
+use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -45,6 +46,8 @@ pub(crate) struct Frame {
     pub(crate) remark: Option<String>,
     pub(crate) fields: BTreeMap<String, String>,
     pub(crate) body: Bytes,
+    /// The time from the frame's first byte to its last, if it was read from a connection.
+    pub(crate) transfer_time: Duration,
 }
 
 /// A JSON header. Unknown fields are ignored, because every version adds some.
@@ -117,7 +120,7 @@ impl Frame {
         let fields = header.fields.unwrap_or_default();
         let fields = fields.into_iter().filter_map(|(name, value)| Some((name, value?))).collect();
         let JsonHeader { code, opaque, flag, remark, .. } = header;
-        Ok(Self { code, opaque, flag, remark, fields, body })
+        Ok(Self { code, opaque, flag, remark, fields, body, transfer_time: Duration::ZERO })
     }
 
     fn from_binary(header: Bytes, body: Bytes) -> Result<Self, WireError> {
@@ -144,7 +147,7 @@ impl Frame {
             let length = rest.length("field value length")?;
             fields.insert(name, utf8(&rest.slice(length, "field value")?)?);
         }
-        Ok(Self { code, opaque, flag, remark, fields, body })
+        Ok(Self { code, opaque, flag, remark, fields, body, transfer_time: Duration::ZERO })
     }
 
     /// Returns a required field.

@@ -169,7 +169,15 @@ mod tests {
     fn frame(code: i32, fields: &[(&str, &str)], body: &'static [u8]) -> Frame {
         let fields = fields.iter().map(|(n, v)| ((*n).to_owned(), (*v).to_owned())).collect();
         let body = Bytes::from_static(body);
-        Frame { code, opaque: 1, flag: 1, remark: Some("because".to_owned()), fields, body }
+        Frame {
+            code,
+            opaque: 1,
+            flag: 1,
+            remark: Some("because".to_owned()),
+            fields,
+            body,
+            transfer_time: std::time::Duration::ZERO,
+        }
     }
 
     #[test]

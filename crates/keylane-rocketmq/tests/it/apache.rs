@@ -244,6 +244,16 @@ impl Apache {
         assert!(Command::new("kill").args([signal, &pid]).status().unwrap().success());
     }
 
+    /// Waits until the broker has flushed this offset of a topic's first queue. It begins to flush
+    /// offsets only ten seconds after its start.
+    pub(crate) fn until_flushed(&self, topic: &str, group: &str, offset: u32) {
+        let file = self.folder.join("broker/store/config/consumerOffset.json");
+        let entry = format!("\"{topic}@{group}\":{{0:{offset}\n");
+        wait("the offset is flushed", || {
+            fs::read_to_string(&file).is_ok_and(|text| text.contains(&entry))
+        });
+    }
+
     /// Copies the broker's store, for [`crash_to_snapshot`](Self::crash_to_snapshot).
     pub(crate) fn snapshot(&self) {
         self.hang();
@@ -253,10 +263,13 @@ impl Apache {
         self.go_on();
     }
 
-    /// Kills the broker, and restarts it without the messages that followed the snapshot.
+    /// Kills the broker, and restarts it without the messages that followed the snapshot. It keeps
+    /// the offsets, which it flushes separately.
     pub(crate) fn crash_to_snapshot(&mut self) {
         self.kill();
         let home = self.folder.join("broker");
+        fs::remove_dir_all(home.join("snapshot/config")).unwrap();
+        fs::rename(home.join("store/config"), home.join("snapshot/config")).unwrap();
         fs::remove_dir_all(home.join("store")).unwrap();
         fs::rename(home.join("snapshot"), home.join("store")).unwrap();
         self.restart();

@@ -82,6 +82,8 @@ pub(crate) struct Broker {
     /// Whether the name server has dropped the broker from all routes.
     pub(crate) is_unregistered: bool,
     pub(crate) is_read_only: bool,
+    /// How far the time of storing a sent message is ahead of the sender's clock.
+    pub(crate) clock_ahead_ms: i64,
     pub(crate) is_write_only: bool,
     /// The unlocks that are acknowledged but not applied. `Some` stands for `lockInStrictMode`.
     pub(crate) forwarded_unlocks: Option<Vec<Frame>>,

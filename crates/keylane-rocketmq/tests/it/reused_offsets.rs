@@ -157,6 +157,20 @@ fn a_refilled_tail_is_detected_after_a_seek_to_the_committed_offset() {
 }
 
 #[test]
+fn a_tail_that_is_not_refilled_yet_is_not_replayed_after_a_seek() {
+    let cluster = filled();
+    let mut member = waiting(&cluster, config(&cluster), 0);
+    member.source.pause(queue("a", 0));
+    cluster.down("a");
+    rewrite(&cluster, 15, 2_000..2_002, "paid");
+    cluster.up("a");
+    member.source.seek(queue("a", 0), SeekTo::Position(at(20)));
+    member.source.resume(queue("a", 0));
+    let cause = reset_before_messages(&mut member);
+    assert!(matches!(cause, ResetCause::PastEnd { resume, .. } if resume == at(15)), "{cause:?}");
+}
+
+#[test]
 fn a_refilled_tail_is_detected_when_its_broker_returns_to_the_route() {
     let cluster = Cluster::start(&["a", "b"]);
     cluster.topic("a", "t", 1);
@@ -328,24 +342,34 @@ fn real_broker_loses_messages_in_a_crash() {
     let name = "real_broker_loses_messages_in_a_crash";
     let apache = is_deep(name).then(|| Apache::with_settings(name, ""));
     let Some(mut apache) = apache.flatten() else { return };
-    let real = real_at(apache.address(), 1);
-    send(&real, 0..100);
-    let run = Run::start(&real, real.config().lock_lease(Duration::from_secs(3)));
-    run.handles(0..100);
+    let [refilled, short] = [(); 2].map(|()| real_at(apache.address(), 1));
+    // The locks expire during each restart, and no check sees a queue before it is refilled.
+    let config = |real: &Real| real.config().lock_lease(Duration::from_secs(3));
+    let runs =
+        [&refilled, &short].map(|real| Run::start(real, config(real).check_every(10 * NEVER)));
+    let exchange = |apache: &Apache, numbers: Range<u32>| {
+        for run in &runs {
+            send(run.real, numbers.clone());
+            run.handles(numbers.clone());
+            apache.until_flushed(&run.real.topic, &run.real.group, numbers.end);
+        }
+    };
+    exchange(&apache, 0..100);
     apache.kill();
     apache.restart();
-    send(&real, 100..110);
-    run.handles(100..110);
+    exchange(&apache, 100..110);
 
     apache.snapshot();
-    send(&real, 110..210);
-    run.handles(110..210);
-    // The pause lets the producer refill the offsets before the member's next pull.
-    run.consumer.pause_queue(run.queue).unwrap();
+    exchange(&apache, 110..210);
+    for run in &runs {
+        run.consumer.pause_queue(run.queue).unwrap();
+    }
     apache.crash_to_snapshot();
-    send(&real, 1_000..1_150);
-    run.consumer.resume_queue(run.queue).unwrap();
-    run.handles(1_000..1_150);
+    for (run, numbers) in runs.iter().zip([1_000..1_150, 1_000..1_050]) {
+        send(run.real, numbers.clone());
+        run.consumer.resume_queue(run.queue).unwrap();
+        run.handles(numbers);
+    }
 }
 
 #[test]

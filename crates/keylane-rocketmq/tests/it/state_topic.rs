@@ -2,6 +2,7 @@
 //! it.
 
 mod away;
+mod clocks;
 mod key_rule;
 mod read_only;
 mod scattered;
@@ -145,7 +146,7 @@ fn downgrade_records(cluster: &Cluster) {
         for put in broker.topics.get_mut("state").unwrap()[0].messages.iter_mut().flatten() {
             let Some(mut record) = parse(put) else { continue };
             record["body"].as_object_mut().unwrap().remove("stream");
-            *put = Put::new(record.to_string());
+            *put = Put { stored_ms: put.stored_ms, ..Put::new(record.to_string()) };
         }
     });
 }
@@ -295,9 +296,10 @@ fn released_queue() -> (Cluster, Client, Member, Value) {
     let mut record: Value = sample.parse().unwrap();
     record["group"] = json!("g");
     record["body"]["queue"] = json!("t@a/0");
-    record["body"]["time_ms"] = json!(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis());
+    let stored_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis().try_into().unwrap();
+    record["body"]["time_ms"] = json!(stored_ms);
     record["body"]["witness"]["fingerprint"] = json!(FINGERPRINT);
-    cluster.put("a", "state", 0, Put::new(record.to_string()));
+    cluster.put("a", "state", 0, Put { stored_ms, ..Put::new(record.to_string()) });
     let client = Client::new([&cluster.name_server]).unwrap();
     for (queue, field) in [(queue("a", 0), "offset"), (slot(queue("a", 0)), "token")] {
         let stored = Watermark::new(record["body"][field].as_u64().unwrap()).unwrap();

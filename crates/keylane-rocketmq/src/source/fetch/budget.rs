@@ -7,18 +7,19 @@
 //! request. So each such pull takes *slots* from the broker's budget, and queues take turns of one
 //! pull each.
 //!
-//! The budget follows the *queuing delay*, which is a response time minus the *base*: the response
-//! time without queuing. A distant or slow broker has a high base, and keeps its budget.
-//!
-//! Members that share a link measure different bases, so their budgets need not become equal.
-//! Through a proxy, each pull has its own connection, so the largest budgets then take most of the
-//! link. If the proxy is near, a *ceiling* therefore limits the budget, even at a slow broker. It
-//! depends only on the response time, which is the same for all members' responses of one size.
+//! A response can be slow because the link is narrow, or because the broker is distant or reads
+//! from disk. Fewer pulls help only in the first case, in which bytes arrive all the time. So the
+//! budget shrinks only after a slow pull during which the link was [busy] throughout. It
+//! grows after a quick pull, and after one during which the link was partly idle.
 
 use std::collections::{HashSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use keylane_source::QueueId;
+
+use busy::BusyPeriods;
+
+mod busy;
 
 /// The response bytes that one slot covers.
 const SLOT_BYTES: usize = 64 * 1024;
@@ -31,8 +32,14 @@ pub(super) const RESPONSE_BYTES: usize = PULL_SLOTS_MAX * SLOT_BYTES;
 const SLOTS_FIRST: usize = 16;
 /// The largest budget, which bounds the memory and the connections to a proxy.
 const SLOTS_MAX: usize = 64;
-/// The queuing delay above which the budget shrinks. It grows below half of this.
+/// The response time above which the budget of a busy link shrinks. It grows below half of this.
 const DELAY_MAX: Duration = Duration::from_secs(1);
+/// The share of a pull's time for which a busy link may be idle. It allows for errors of
+/// measurement.
+const IDLE_SHARE_MAX: f64 = 0.02;
+/// What remains of the budget after one round of slow pulls. The step is small, because a distant
+/// link becomes idle as soon as the budget is too low.
+const SHRINK_TO: f64 = 0.875;
 /// How long a link counts as slow after a slow response.
 const SLOW_LASTS: Duration = Duration::from_secs(10);
 
@@ -51,8 +58,8 @@ pub(crate) enum Line {
 pub(crate) struct Permit {
     line: Line,
     slots: usize,
-    /// The slots that other pulls held when this one was sent.
-    beside: usize,
+    /// The budget when the pull was sent.
+    limit: usize,
     /// Whether the pull was admitted although the budget was used up.
     is_extra: bool,
 }
@@ -60,19 +67,27 @@ pub(crate) struct Permit {
 /// What a pull has shown about the link.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Transfer {
-    Received {
-        bytes: usize,
-        took: Duration,
-    },
+    Received(Received),
     /// The request got no response.
     Failed,
     /// No request was sent.
     None,
 }
 
+/// The measurement of a response.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Received {
+    pub(super) bytes: usize,
+    pub(super) sent: Instant,
+    /// When the last byte arrived.
+    pub(super) ended: Instant,
+    /// The time from the first byte to the last.
+    pub(super) transfer_time: Duration,
+}
+
 impl Permit {
     /// A permit without slots, whose pull shows only whether the link has become slow.
-    pub(super) const FREE: Self = Self { line: Line::Lagging, slots: 0, beside: 0, is_extra: true };
+    pub(super) const FREE: Self = Self { line: Line::Lagging, slots: 0, limit: 0, is_extra: true };
 }
 
 #[derive(Debug)]
@@ -87,18 +102,13 @@ pub(super) struct Budget {
     waiting: HashSet<QueueId>,
     last_served: Line,
     delay_max: Duration,
-    base: Duration,
-    /// Bounds the base, which would otherwise rise without end among members that each mistake the
-    /// others' queuing for distance.
-    base_max: Duration,
-    /// Whether the pulls go through a proxy whose distance cannot explain a slow response.
-    has_near_proxy: bool,
+    busy: BusyPeriods,
     slow_until: Option<Instant>,
     last_response_at: Option<Instant>,
 }
 
 impl Budget {
-    /// Creates a budget that keeps responses within three fifths of the request timeout.
+    /// Creates a budget that keeps responses well within the request timeout.
     pub(super) fn new(timeout: Duration) -> Self {
         Self {
             limit: SLOTS_FIRST,
@@ -109,17 +119,10 @@ impl Budget {
             waiting: HashSet::new(),
             last_served: Line::Lagging,
             delay_max: DELAY_MAX.min(timeout / 5),
-            base: timeout / 5 * 2,
-            base_max: timeout / 5 * 2,
-            has_near_proxy: false,
+            busy: BusyPeriods::default(),
             slow_until: None,
             last_response_at: None,
         }
-    }
-
-    /// Sets the response time of a small request to the broker's proxy, if one is known.
-    pub(super) fn set_proxy_round_trip(&mut self, round_trip: Option<Duration>) {
-        self.has_near_proxy = round_trip.is_some_and(|it| it < self.delay_max / 4);
     }
 
     /// Puts the queue in line, unless it is waiting already.
@@ -157,55 +160,44 @@ impl Budget {
     /// Takes the slots for a pull. `bytes` is the predicted size of its response, if there is one.
     pub(super) fn take(&mut self, line: Line, bytes: Option<usize>) -> Permit {
         let slots = bytes.map_or(PULL_SLOTS_MAX, slots_for);
-        let permit = Permit { line, slots, beside: self.used, is_extra: self.used >= self.limit };
+        let permit = Permit { line, slots, limit: self.limit, is_extra: self.used >= self.limit };
         self.used += slots;
         self.live_pulls += usize::from(line == Line::Live);
         permit
     }
 
-    /// Returns a completed pull's slots, and adjusts the budget to its response time.
+    /// Returns a completed pull's slots, and adjusts the budget to what the pull has shown.
     pub(super) fn release(&mut self, permit: Permit, transfer: Transfer, now: Instant) {
         let was_binding = self.used >= self.limit;
         self.used -= permit.slots;
         self.live_pulls -= usize::from(permit.line == Line::Live);
-        let (bytes, took) = match transfer {
-            Transfer::Received { bytes, took } => (bytes, took),
+        let Received { bytes, sent, ended, transfer_time } = match transfer {
+            Transfer::Received(received) => received,
             Transfer::Failed => return self.slow_until = None,
             Transfer::None => return,
         };
+        let took = ended.saturating_duration_since(sent);
+        self.busy.record(ended - transfer_time.min(took), ended);
         self.last_response_at = Some(now);
-        if took > self.delay_max / 2 {
+        let is_slow = took > self.delay_max / 2;
+        if is_slow {
             self.slow_until = Some(now + SLOW_LASTS);
         }
         if permit.is_extra {
             return;
         }
-        // The smallest budget causes no queuing, so its response time is the base even if that has
-        // risen.
-        let was_alone = permit.beside < PULL_SLOTS_MAX;
-        self.base = took.min(if was_alone { self.base_max } else { self.base });
-        let delay = took - self.base;
-        if delay > self.delay_max {
-            // Shrink to the slots that would have taken the time between both thresholds.
-            let wanted = self.base + self.delay_max / 4 * 3;
-            let slots = (permit.beside + permit.slots) as u128 * wanted.as_micros();
-            let slots = usize::try_from(slots / took.as_micros().max(1)).unwrap_or(SLOTS_MAX);
-            self.limit = self.limit.min(slots).max(PULL_SLOTS_MAX);
-        } else if delay < self.delay_max / 2 && was_binding {
-            self.limit = (self.limit + slots_for(bytes)).min(SLOTS_MAX);
+        let idle_share = if is_slow { 1.0 - self.busy.share(sent, ended) } else { 1.0 };
+        if idle_share > IDLE_SHARE_MAX {
+            if was_binding {
+                let slots = scale(slots_for(bytes), idle_share).max(1);
+                self.limit = (self.limit + slots).min(SLOTS_MAX);
+            }
+        } else if took > self.delay_max {
+            // All pulls of a round scale the same budget, so their steps do not add up. If the link
+            // has narrowed sharply, one step brings the responses down to twice `delay_max`.
+            let factor = SHRINK_TO.min((2 * self.delay_max).div_duration_f64(took));
+            self.limit = self.limit.min(scale(permit.limit, factor)).max(PULL_SLOTS_MAX);
         }
-        if self.has_near_proxy {
-            self.limit = self.limit.min(self.ceiling(took));
-        }
-    }
-
-    /// Returns the ceiling for a response time. It falls from the largest budget at the highest
-    /// base, to the smallest at the time from which no member's budget can grow.
-    fn ceiling(&self, took: Duration) -> usize {
-        let range = self.delay_max / 2;
-        let left = (self.base_max + range).saturating_sub(took).min(range);
-        let slots = SLOTS_MAX as u128 * left.as_nanos() / range.as_nanos().max(1);
-        usize::try_from(slots).unwrap_or(SLOTS_MAX).max(PULL_SLOTS_MAX)
     }
 
     /// Returns whether a recent response was slow, so that other requests should not wait behind
@@ -222,6 +214,11 @@ impl Budget {
 
 fn slots_for(bytes: usize) -> usize {
     bytes.div_ceil(SLOT_BYTES).clamp(1, PULL_SLOTS_MAX)
+}
+
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a share of 0 to 1")]
+fn scale(slots: usize, share: f64) -> usize {
+    (slots as f64 * share) as usize
 }
 
 #[cfg(test)]

@@ -16,9 +16,9 @@
 //! backlog therefore gets its own connection, and a long poll on the shared connection requests
 //! one message. Brokers ignore a request's byte limit.
 //!
-//! Without a proxy, all pipelined pulls share a second connection to the broker, so that commits,
-//! locks and live messages do not wait behind their responses. So do the other
-//! pulls of backlogs, on a slow link or with large messages.
+//! Without a proxy, no message arrives on the connection of commits and locks. Pipelined pulls use
+//! the bulk connection, as do the other pulls of backlogs on a slow link or with large messages.
+//! All other pulls use the live connection.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::Sender;
 use keylane_source::{EndOffset, Position, QueueId};
 
-use super::budget::{Permit, RESPONSE_BYTES, Transfer};
+use super::budget::{Permit, RESPONSE_BYTES, Received, Transfer};
 use super::decode::{Decoder, Found, Gaps, Pulled, reset_to};
 use super::first_offsets::FirstOffsets;
 use super::reader::PullPlan;
@@ -46,7 +46,7 @@ mod continuity;
 /// Brokers expire long polls at this interval, so one may last this much longer than requested.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
 /// A response with several messages and at least this size shows heavy traffic. Long polls are
-/// outside the budget, so this limits what each queue keeps on the shared connection.
+/// outside the budget, so this limits what each queue keeps on their connection.
 const HEAVY_BYTES: usize = 16 * 1024;
 /// A reset check uses the shared connection to a proxy if this many exclusive connections to that
 /// proxy are already in use. The connections of backlog pulls are not counted.
@@ -82,9 +82,9 @@ impl Member {
             true => self.proxy_connection(queue, plan, &address),
             false if plan.window.is_some() => Connection::Bulk,
             false if is_slow && !finds_end => Connection::Bulk,
-            // If the link narrowed, several of these would outlast a lock's lease.
+            // If the link narrowed, several of these would delay live messages for a long time.
             false if permit.is_some() && plan.last_bytes > 2 * RESPONSE_BYTES => Connection::Bulk,
-            false => Connection::Shared,
+            false => Connection::Live,
         };
         let messages_max = match plan.window.and_then(|pull| pull.messages_max) {
             _ if plan.is_check || finds_end || (is_proxy && connection == Connection::Shared) => 1,
@@ -269,7 +269,12 @@ impl Exchange {
         let sent = Instant::now();
         let reply = Reply::new(move |response| {
             this.transfer.get_or_init(|| match &response {
-                Ok(frame) => Transfer::Received { bytes: frame.body.len(), took: sent.elapsed() },
+                Ok(frame) => Transfer::Received(Received {
+                    bytes: frame.body.len(),
+                    sent,
+                    ended: Instant::now(),
+                    transfer_time: frame.transfer_time,
+                }),
                 Err(_) => Transfer::Failed,
             });
             reply.complete(response);

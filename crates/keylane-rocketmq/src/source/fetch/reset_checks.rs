@@ -5,7 +5,8 @@
 //! metrics, which the broker computes from the pull's filter and offset. A lookup of the group's
 //! offset also shows a pending reset, so a check starts with that lookup. A queue with a backlog is
 //! then pulled only if the offset is unexpected, or if `PULL_EVERY` has passed and the link is not
-//! slow.
+//! slow. A queue at its end is pulled at once, unless its long poll may be receiving a message,
+//! which the check would fetch a second time.
 
 use std::cmp::Reverse;
 use std::time::{Duration, Instant};
@@ -38,7 +39,9 @@ impl Member {
             let is_recent = known.last_pull_success_at().is_some_and(|at| now < at + PULL_EVERY);
             known.has_backlog() && (is_recent || self.fetcher.is_slow(queue, now))
         });
-        let Some(address) = self.group.master_of(queue).filter(|_| avoids_pull) else {
+        let needs_lookup =
+            |address: &&str| avoids_pull || self.client.are_polls_congested(address, now);
+        let Some(address) = self.group.master_of(queue).filter(needs_lookup) else {
             return self.send_pull(queue, plan, None, now);
         };
         let (request, outbox) =

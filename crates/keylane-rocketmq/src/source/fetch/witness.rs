@@ -148,6 +148,14 @@ impl Witnesses {
         }
     }
 
+    /// Returns the witness, if a queue with this `end` has lost it.
+    pub(crate) fn lost(&self, queue: QueueId, end: Position) -> Option<Stamp> {
+        match self.0.lock().get(&queue)?.witness? {
+            (Witness::Message(stamp), _) if end <= stamp.offset => Some(stamp),
+            _ => None,
+        }
+    }
+
     pub(super) fn is_disrupted(&self, queue: QueueId) -> bool {
         self.0.lock().get(&queue).is_some_and(|entry| entry.disrupted_at.is_some())
     }

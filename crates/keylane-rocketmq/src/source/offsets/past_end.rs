@@ -25,7 +25,7 @@ use crate::Error;
 use crate::client::Client;
 use crate::source::Member;
 use crate::source::fetch::decode::{MasterId, reset_to};
-use crate::source::fetch::witness::Divergence;
+use crate::source::fetch::witness::{Divergence, Stamp};
 use crate::source::inbox::Incoming;
 use crate::source::queue::{Generation, History};
 use crate::wire::code::response;
@@ -70,7 +70,10 @@ impl Member {
             && end < asked
             && let Some(known) = self.queues.get(&queue)
         {
-            let (generation, history) = (known.generation(), known.history);
+            let generation = known.generation();
+            // Unlike the history, the witness has survived any seek after an outage.
+            let history =
+                self.fetcher.witnesses.lost(queue, end).map_or(known.history, History::from);
             self.offsets.examinations.pending.push(PastEnd {
                 queue,
                 generation,
@@ -92,15 +95,10 @@ impl Member {
         let Some(lost) = lost else {
             return self.reset(SourceEvent::Reset { queue, cause: RECREATED });
         };
-        let history = History {
-            was_in_range: true,
-            newest_ms: Some(lost.stored_ms),
-            master: Some(lost.master),
-        };
         self.offsets.examinations.pending.push(PastEnd {
             queue,
             generation: known.generation(),
-            history,
+            history: lost.into(),
             asked: lost.offset,
             begin,
             end,
@@ -151,6 +149,12 @@ impl Member {
             }
             _ => {}
         }
+    }
+}
+
+impl From<Stamp> for History {
+    fn from(last: Stamp) -> Self {
+        Self { was_in_range: true, newest_ms: Some(last.stored_ms), master: Some(last.master) }
     }
 }
 

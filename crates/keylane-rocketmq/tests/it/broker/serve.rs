@@ -357,7 +357,7 @@ impl Broker {
             flags: number("f").unwrap(),
             properties: request.fields["i"].clone(),
             reconsume_times: tries,
-            stored_ms: request.number("g"),
+            stored_ms: request.number("g") + self.clock_ahead_ms,
             replica: 0,
         };
         self.stored(&topic, number("e").unwrap().max(0), vec![put])
@@ -376,7 +376,7 @@ impl Broker {
                 body: rest[20..20 + body].to_vec(),
                 properties: String::from_utf8(rest[22 + body..total].to_vec()).unwrap(),
                 reconsume_times: i32::try_from(request.number("j")).unwrap(),
-                stored_ms: request.number("g"),
+                stored_ms: request.number("g") + self.clock_ahead_ms,
                 ..Put::default()
             });
             rest = &rest[total..];

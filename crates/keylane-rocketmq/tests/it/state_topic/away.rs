@@ -13,11 +13,17 @@ struct Pair {
 
 impl Pair {
     fn start() -> Self {
+        Self::start_with(|_| {})
+    }
+
+    /// Calls `prepare` before the members start, when the queues have their first messages.
+    fn start_with(prepare: impl FnOnce(&Cluster)) -> Self {
         let cluster = Cluster::start(&["a", "b"]);
         cluster.topic("a", "state", 1);
         cluster.topic("a", "t", 2);
         cluster.topic("b", "t", 2);
         let mut group = Group::new(Client::new([&cluster.name_server]).unwrap(), "t");
+        prepare(&cluster);
         let config = member::config(&cluster).state_topic("state");
         let config = config.route_every(Duration::from_millis(100));
         let config = config.lock_lease(Duration::from_secs(6)).call_timeout(Duration::from_secs(2));
@@ -54,7 +60,28 @@ fn read(member: &Consumer) -> Vec<QueueId> {
 
 #[test]
 fn the_healthy_brokers_queues_stay_with_their_owner_and_repeat_nothing() {
-    let pair = Pair::start();
+    expect_queues_to_stay(&Pair::start());
+}
+
+/// `mqadmin wipeWritePerm` is the usual first step of a planned restart.
+#[test]
+fn the_queues_also_stay_if_the_broker_was_made_read_only_first() {
+    expect_queues_to_stay(&Pair::start_with(make_read_only));
+}
+
+#[test]
+fn a_member_that_joins_gets_its_queue_if_the_read_only_broker_never_returns() {
+    let pair = Pair::start_with(make_read_only);
+    pair.stop_broker();
+    let third = pair.group.start(&pair.config.clone().client_id("m0"));
+    until_so("it reads", || read(&third) == [queue("b", 0)]);
+}
+
+fn make_read_only(cluster: &Cluster) {
+    member::on_broker(cluster, |a| a.is_read_only = true);
+}
+
+fn expect_queues_to_stay(pair: &Pair) {
     let epochs = || pair.second.metrics().queues.iter().map(|it| it.epoch).collect::<Vec<_>>();
     let before = epochs();
     pair.stop_broker();

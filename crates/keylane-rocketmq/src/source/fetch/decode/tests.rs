@@ -24,6 +24,7 @@ fn written(offset: i64) -> Written {
 fn answer(code: i32, next: i64, messages: &[Written]) -> Frame {
     let fields = [("nextBeginOffset", next), ("minOffset", 5), ("maxOffset", 100)];
     Frame {
+        transfer_time: std::time::Duration::ZERO,
         code,
         opaque: 1,
         flag: 1,

@@ -125,7 +125,15 @@ impl Broker {
     fn frame(&self, code: i32, next: usize, body: Vec<u8>) -> Frame {
         let fields = [("nextBeginOffset", next), ("minOffset", 0), ("maxOffset", self.end())];
         let fields = fields.map(|(name, value)| (name.to_owned(), value.to_string())).into();
-        Frame { code, opaque: 1, flag: 1, remark: None, fields, body: body.into() }
+        Frame {
+            code,
+            opaque: 1,
+            flag: 1,
+            remark: None,
+            fields,
+            body: body.into(),
+            transfer_time: std::time::Duration::ZERO,
+        }
     }
 }
 
