@@ -149,8 +149,9 @@ impl Evidence for World {
         self.streams().of(queue()) == stream || self.planted == Some(Planted::StreamIsNotCompared)
     }
 
-    fn is_recent(&mut self, time_ms: i64) -> bool {
-        self.now_ms - time_ms <= MAX_AGE_MS || self.planted == Some(Planted::RecordsNeverExpire)
+    fn is_recent(&mut self, stored_ms: i64) -> Result<bool, SourceError> {
+        Ok(self.now_ms - stored_ms <= MAX_AGE_MS
+            || self.planted == Some(Planted::RecordsNeverExpire))
     }
 
     fn has(&mut self, witness: Witness) -> Result<bool, SourceError> {
@@ -171,7 +172,11 @@ impl World {
 
     fn append(&mut self, record: QueueRecord) -> u64 {
         self.topic_end += 1;
-        self.topic.push(QueueRecord { place: self.topic_end - 1, ..record });
+        self.topic.push(QueueRecord {
+            place: self.topic_end - 1,
+            stored_ms: self.now_ms,
+            ..record
+        });
         self.topic_end - 1
     }
 

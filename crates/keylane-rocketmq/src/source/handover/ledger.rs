@@ -33,6 +33,7 @@ impl Witness {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct QueueRecord {
     pub(super) queue: String,
+    /// The writer's clock. Only releases before 0.2.0 derive the record's age from it.
     pub(super) time_ms: i64,
     pub(super) token: Token,
     /// The previous token, which the broker holds until this commit has written its own token.
@@ -57,6 +58,9 @@ pub(super) struct QueueRecord {
     /// The record's offset in the state topic. It is set when the record is read.
     #[serde(skip)]
     pub(super) place: u64,
+    /// When the broker stored the record, by its own clock. It is set when the record is read.
+    #[serde(skip)]
+    pub(super) stored_ms: i64,
 }
 
 impl QueueRecord {
@@ -97,7 +101,8 @@ pub(super) trait Evidence {
     /// Returns whether this member reads the queue with the options that `stream` identifies.
     fn reads(&self, stream: Stream) -> bool;
 
-    fn is_recent(&mut self, time_ms: i64) -> bool;
+    /// Returns whether a record that was stored at this time of the broker's clock is young enough.
+    fn is_recent(&mut self, stored_ms: i64) -> Result<bool, SourceError>;
 
     /// Returns whether the queue still has the message that `witness` fingerprints.
     fn has(&mut self, witness: Witness) -> Result<bool, SourceError>;
@@ -187,7 +192,7 @@ fn choose<'a>(
     require(is_own && latest.offset >= committed, "its offset was moved")?;
     let is_same = records.iter().filter_map(|it| it.stream).all(|it| evidence.reads(it));
     require(is_same, "its filter, or the option `key` or `unreadable`, has changed")?;
-    require(evidence.is_recent(latest.time_ms), "its record is older than handover_max_age")?;
+    require(evidence.is_recent(latest.stored_ms)?, "its record is older than handover_max_age")?;
     // If the record's offset is above the broker's, the new owner skips the messages in between.
     // Skipping is safe only if those messages are unchanged. To prove that, the record's
     // fingerprinted message (the witness) must be at or after the last skipped message.

@@ -62,6 +62,20 @@ impl Topic<'_> {
         Ok(page.messages)
     }
 
+    /// Returns when the marker was stored, by the broker's clock.
+    pub(super) fn marker_time_ms(&self) -> Result<i64, SourceError> {
+        let Place { queue, offset } = self.marker;
+        let mut rest = offset..offset + 1;
+        let deadline = Instant::now() + RETRY_TIMEOUT;
+        while !rest.is_empty() {
+            let messages = self.read(&mut rest, ("*", 1), deadline)?;
+            if let Some(time_ms) = messages.first().and_then(Message::timestamp_ms) {
+                return Ok(time_ms);
+            }
+        }
+        Err(SourceError::retryable(format!("read {queue}: the marker at {offset} is gone")))
+    }
+
     fn decode(&self, message: &Message) -> Option<Record> {
         Record::decode(message, self.group).map(|(record, _)| record)
     }

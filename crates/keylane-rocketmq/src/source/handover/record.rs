@@ -49,6 +49,7 @@ impl Record {
         let mut read: Envelope<String, Self> = serde_json::from_slice(bytes).ok()?;
         if let Self::Queue(record) = &mut read.record {
             record.place = message.offset().get();
+            record.stored_ms = message.timestamp_ms().unwrap_or_default();
         }
         (read.keylane == VERSION && read.group == group).then_some((read.record, read.id))
     }

@@ -107,6 +107,7 @@ impl Tenure {
             witness: self.witness,
             stream: None,
             place: 0,
+            stored_ms: 0,
         })
     }
 

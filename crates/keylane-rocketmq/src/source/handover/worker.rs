@@ -21,7 +21,7 @@ use super::record::Record;
 use super::requests::Requests;
 use super::stream::{Stream, Streams};
 use super::token::{Token, hint_slot, token_slot};
-use super::writer::Outcome;
+use super::writer::{Outcome, Place};
 use super::{Shared, member_mark, millis};
 use crate::Config;
 use crate::client::now_ms;
@@ -70,6 +70,8 @@ pub(super) struct Context {
     /// The result of writing the latest marker record (a read barrier in the state topic), and when
     /// it was sent.
     marker: Mutex<Option<(Instant, Outcome)>>,
+    /// The marker that was read last, and when the broker stored it.
+    marker_time: Mutex<Option<(Place, i64)>>,
     search: Mutex<Option<Search>>,
 }
 
@@ -106,6 +108,7 @@ impl Context {
             streams: Streams::new(config),
             outsiders: Mutex::default(),
             marker: Mutex::default(),
+            marker_time: Mutex::default(),
             search: Mutex::default(),
         }
     }
@@ -136,6 +139,22 @@ impl Context {
         latest.take_if(|(at, _)| Some(*at) < since);
         let store = || self.shared.writer.store(&Record::Marker {}, PUBLISH_TIMEOUT);
         latest.get_or_insert_with(|| (Instant::now(), store())).1.clone()
+    }
+
+    /// Returns the time of the state topic's broker at some moment after `locked_at`. A member's own
+    /// clock can be wrong by more than a record may be old.
+    fn broker_time_ms(&self, locked_at: Instant) -> Result<i64, SourceError> {
+        let marker = self.marker(locked_at)?;
+        let mut known = self.marker_time.lock();
+        if let Some((place, time_ms)) = *known
+            && place == marker
+        {
+            return Ok(time_ms);
+        }
+        let topic = Topic { requests: &*self.requests, group: &self.group, marker };
+        let time_ms = topic.marker_time_ms()?;
+        *known = Some((marker, time_ms));
+        Ok(time_ms)
     }
 }
 
@@ -306,8 +325,10 @@ impl Evidence for Inspection<'_> {
         self.worker.context.streams.of(self.queue) == stream
     }
 
-    fn is_recent(&mut self, time_ms: i64) -> bool {
-        now_ms().abs_diff(time_ms) <= millis(self.worker.context.max_age).unsigned_abs()
+    fn is_recent(&mut self, stored_ms: i64) -> Result<bool, SourceError> {
+        let context = &self.worker.context;
+        let age_ms = context.broker_time_ms(self.locked_at)?.abs_diff(stored_ms);
+        Ok(age_ms <= millis(context.max_age).unsigned_abs())
     }
 
     fn has(&mut self, witness: Witness) -> Result<bool, SourceError> {

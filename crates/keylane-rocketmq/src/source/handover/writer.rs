@@ -23,7 +23,7 @@ const BATCH: usize = 128;
 const BATCH_BYTES: usize = 1 << 20;
 
 /// Where a record is stored.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Place {
     pub(super) queue: QueueId,
     pub(super) offset: u64,
