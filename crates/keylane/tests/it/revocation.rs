@@ -232,3 +232,21 @@ fn a_busy_pool_lets_a_revoked_queue_run_its_hook() {
     assert!(consumer.metrics().succeeded < 1_500, "the hook has waited for the whole backlog");
     consumer.stop(PATIENCE).unwrap();
 }
+
+/// A commit of five seconds ago is repeated, and would fail if the release came first.
+#[test]
+fn a_release_waits_for_a_repeated_commit_but_not_until_it_times_out() {
+    let rig = Rig::with_queues(1);
+    let consumer = rig.builder().revoke_timeout(10 * PATIENCE).start(rig.done()).unwrap();
+    rig.commit_round(q(0), "K");
+    let committed_at = now();
+    eventually("the commit is old", || now() - committed_at > 6 * SECOND);
+    rig.script.hold_commits();
+    let revoked_at = now();
+    rig.script.begin_revoke(q(0));
+    wait_for_release(&rig.script);
+    assert!(now() - revoked_at >= 2 * SECOND, "the release has not waited");
+    assert_eq!(consumer.metrics().commit_failures, 0);
+    assert_eq!(rig.script.let_commits_go(), 1);
+    rig.stop(&consumer);
+}

@@ -17,6 +17,9 @@ use crate::pipeline::shared::epoch::Phase;
 
 /// How often a revocation checks whether the `on_revoked` hooks have returned.
 const HOOK_POLL: Duration = Duration::from_millis(5);
+/// How long a release waits for a commit that only repeats what the broker has acknowledged. It
+/// allows for a slow link, but the group must not wait long for a commit that adds nothing.
+const REPEAT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The state of a revoked queue that is being handed back to the group.
 #[derive(Debug)]
@@ -155,6 +158,19 @@ impl Queue {
             .then(|| Problem::new(ProblemKind::Handover, Some(id), what).lasting(lasting))
     }
 
+    /// Returns whether the release must still wait for the final commit, whose deadline is `until`.
+    fn awaits_final_commit(&mut self, mut until: Instant, cx: &StepContext<'_>) -> bool {
+        if self.is_ready_for_handover(cx) {
+            // A repeated commit would fail if its queue were released first.
+            let Some(sent_at) = self.commits.committer().pending_since() else { return false };
+            until = until.min(sent_at + REPEAT_TIMEOUT);
+            if let State::Closing(closing) = &mut self.state {
+                closing.commit_until = Some(until);
+            }
+        }
+        cx.now < until
+    }
+
     /// Advances the handover of a revoked queue: waits for running calls, then for the hooks, then
     /// commits and releases the queue.
     pub(super) fn close(&mut self, cx: &mut StepContext<'_>) {
@@ -170,7 +186,7 @@ impl Queue {
             (*closing.commit_until.get_or_insert(latest), closing.drain.has_timed_out());
         self.release_mark(cx);
         self.commit(cx);
-        if !self.is_ready_for_handover(cx) && cx.now < until {
+        if self.awaits_final_commit(until, cx) {
             return;
         }
         // Keep the lock if a call is running, because it could overlap with the next owner's.
