@@ -180,7 +180,8 @@ impl Health {
     /// Returns the health of a consumer whose source thread is blocked, so that no other state can
     /// be inspected.
     pub(crate) fn hanging(lasting: Duration, live: bool) -> Self {
-        let what = "the source thread is blocked by the source, a routing function or an observer";
+        let what = "the source thread is blocked by the source, a routing function or an observer, \
+                    or gets no CPU time";
         let problem = Problem::new(ProblemKind::Source, None, what.to_owned()).lasting(lasting);
         let (source, problems) = (SourceState::Trouble, vec![problem]);
         Self { live, ready: false, source, source_for: lasting, problems }

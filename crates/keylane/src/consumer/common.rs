@@ -18,7 +18,10 @@ use crate::pipeline::{Threads, is_waited_for_by};
 use crate::report::{Holding, StopReport};
 
 /// How long `health` waits for the lock of the source loop.
-const PATIENCE: Duration = Duration::from_secs(1);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+/// A source thread that holds that lock and is this late counts as blocked. Under a limit of a
+/// tenth of a core, a healthy one can be several seconds late.
+const BLOCKED_AFTER: Duration = Duration::from_secs(10);
 
 /// # Starting
 impl Consumer {
@@ -218,7 +221,7 @@ impl Consumer {
 /// # Health and metrics
 impl Consumer {
     /// Returns liveness, readiness and current problems. Blocks for up to a second if the consumer
-    /// hangs, so use `spawn_blocking` on an async runtime.
+    /// hangs or lacks CPU time, so use `spawn_blocking` on an async runtime.
     ///
     /// ```
     /// # use keylane::*;
@@ -241,9 +244,15 @@ impl Consumer {
         if overdue >= self.stall_after {
             return Health::hanging(overdue, false);
         }
-        match self.threads.source_loop.try_lock_for(PATIENCE) {
-            Some(source_loop) => source_loop.health(self.threads.shared.clock.now()),
-            None => Health::hanging(self.threads.shared.overdue(), true),
+        if let Some(source_loop) = self.threads.source_loop.try_lock_for(LOCK_TIMEOUT) {
+            let now = shared.clock.now();
+            let health = source_loop.health(now);
+            shared.last_health.record_problems(health.problems.clone(), now);
+            return health;
+        }
+        match shared.overdue() {
+            overdue if overdue >= BLOCKED_AFTER => Health::hanging(overdue, true),
+            _ => shared.last_health.get(shared.clock.now()),
         }
     }
 

@@ -18,6 +18,7 @@ pub(crate) mod failure;
 pub(crate) mod gate;
 pub(crate) mod history;
 pub(crate) mod key_span;
+mod last_health;
 mod log_limit;
 pub(crate) mod mailbox;
 pub(crate) mod outputs;
@@ -37,6 +38,7 @@ pub(crate) mod user_code;
 use self::effects::{Effects, LetterId};
 use self::ending::{Ending, StopKind};
 use self::gate::{Gate, GateState};
+use self::last_health::LastHealth;
 use self::reports::Reports;
 use self::signals::Signals;
 use self::timers::Timers;
@@ -54,6 +56,7 @@ pub(crate) struct Shared {
     pub(crate) timers: Timers,
     pub(crate) reports: Reports,
     pub(crate) ending: Ending,
+    pub(crate) last_health: LastHealth,
     pub(crate) scratch: scratch::Jobs,
     pub(crate) has_sink: bool,
     pub(crate) stop_timeout: Duration,
@@ -108,6 +111,7 @@ impl Shared {
             timers: Timers::default(),
             reports: Reports::new(observer),
             ending: Ending::default(),
+            last_health: LastHealth::new(clock.now()),
             scratch: scratch::Jobs::default(),
             has_sink: letters.is_some(),
             stop_timeout,

@@ -13,7 +13,7 @@ fn stays_well(consumer: &Consumer, is_over: impl Fn(&[ProblemKind]) -> bool) -> 
     let mut kinds = Vec::new();
     eventually("the end of the run", || {
         let health = consumer.health();
-        // The consumer is not ready at first, or while a loaded machine starves the source thread.
+        // The consumer is not ready at first.
         if health.ready {
             assert!(health.is_well() && health.to_string().starts_with("healthy"), "{health}");
             kinds.extend(health.problems.iter().map(|problem| problem.kind));
@@ -115,4 +115,52 @@ fn keyless_messages_are_reported_unless_the_options_expect_them() {
         assert!(found.iter().all(|it| is_it(it)), "{found:?}");
         assert_eq!(events.count(|event| is_it(&event.to_string())), expected, "{case}");
     }
+}
+
+/// Starts a consumer whose routing function waits at the latch. That holds the source loop's lock,
+/// as a source thread does that gets no CPU time during a step.
+fn start_routing_at(rig: &Rig, latch: &Latch) -> Consumer {
+    let latch = latch.clone();
+    let builder = rig.builder().route_by(move |message| {
+        latch.pass();
+        Ok(message.key().map(|key| key.to_vec().into()))
+    });
+    let consumer = builder.start(rig.done()).unwrap();
+    rig.events.wait_for("readiness", |event| matches!(event, keylane::Event::Ready));
+    consumer
+}
+
+#[test]
+fn a_slow_step_leaves_the_consumer_healthy_until_it_counts_as_blocked() {
+    let rig = Rig::with_queues(1);
+    let latch = Latch::new();
+    let consumer = start_routing_at(&rig, &latch);
+    rig.produce(q(0), "K");
+    latch.wait_for_arrivals(1);
+    assert_eq!(consumer.health().to_string(), "healthy");
+
+    eventually("it is not ready", || !consumer.health().ready);
+    let health = consumer.health().to_string();
+    assert!(health.starts_with("not ready: the source thread is blocked"), "{health}");
+    latch.open();
+    eventually("it is well again", || consumer.health().is_well());
+    rig.wait_for_commit(q(0), 1);
+    rig.stop(&consumer);
+}
+
+#[test]
+fn a_slow_step_does_not_hide_an_outage() {
+    let rig = Rig::with_queues(1);
+    let latch = Latch::new();
+    let consumer = start_routing_at(&rig, &latch);
+    let error = keylane_source::SourceError::retryable("no broker");
+    rig.script.set_status(keylane_source::SourceStatus::Trouble(error));
+    eventually("it is not ready", || !consumer.health().ready);
+    rig.produce(q(0), "K");
+    latch.wait_for_arrivals(1);
+    let health = consumer.health().to_string();
+    assert!(health.starts_with("not ready: the source is unavailable: no broker"), "{health}");
+    latch.open();
+    rig.wait_for_commit(q(0), 1);
+    rig.stop(&consumer);
 }

@@ -389,6 +389,8 @@ impl SourceLoop {
     /// Reports a `Ready` or `NotReady` event when the consumer's readiness changes.
     fn report_readiness(&mut self) {
         let why = self.why_not_ready();
+        let since = self.health.status().1;
+        self.shared.last_health.record_step(why.is_none(), self.source_state(), since);
         if why.is_none() == self.is_ready {
             return;
         }

@@ -185,23 +185,16 @@ impl SourceLoop {
         let source_for = now.saturating_duration_since(since);
         let mut problems = Vec::from_iter(self.health.problem(now));
         let overdue = OVERDUE.min(self.config.stall_after);
-        let source = match status {
-            SourceStatus::Trouble(error) => {
-                let what = format!("the source is unavailable: {error}");
-                problems.push(Problem::new(ProblemKind::Source, None, what).lasting(source_for));
-                SourceState::Trouble
+        let what = match status {
+            SourceStatus::Trouble(error) => Some(format!("the source is unavailable: {error}")),
+            SourceStatus::Joining if source_for >= overdue => {
+                Some("no response to the request to join the group".to_owned())
             }
-            SourceStatus::Joining => {
-                if source_for >= overdue {
-                    let what = "no response to the request to join the group".to_owned();
-                    problems
-                        .push(Problem::new(ProblemKind::Source, None, what).lasting(source_for));
-                }
-                SourceState::Joining
-            }
-            _ if self.queues.iter().all(|queue| queue.is_gone()) => SourceState::Idle,
-            _ => SourceState::Working,
+            _ => None,
         };
+        if let Some(what) = what {
+            problems.push(Problem::new(ProblemKind::Source, None, what).lasting(source_for));
+        }
         problems.extend(self.flow().problems(now));
         problems.extend(self.keys.problems());
         problems.extend(self.tenant_problems(now));
@@ -232,7 +225,16 @@ impl SourceLoop {
         problems
             .extend(self.queues.iter().filter_map(|queue| queue.handover_problem(now, overdue)));
         let ready = self.why_not_ready().is_none();
-        Health { live: true, ready, source, source_for, problems }
+        Health { live: true, ready, source: self.source_state(), source_for, problems }
+    }
+
+    pub(super) fn source_state(&self) -> SourceState {
+        match self.health.status().0 {
+            SourceStatus::Trouble(_) => SourceState::Trouble,
+            SourceStatus::Joining => SourceState::Joining,
+            _ if self.queues.iter().all(|queue| queue.is_gone()) => SourceState::Idle,
+            _ => SourceState::Working,
+        }
     }
 
     pub(super) fn budget_problem(&self) -> Option<Problem> {
