@@ -38,6 +38,8 @@ struct Flags {
     throttle: Option<Duration>,
     /// The full responses since [`Signal::take_full_responses`].
     full_responses: FullResponses,
+    /// The longest round trip of a fetch since [`Signal::take_slowest_fetch`].
+    slowest_fetch: Option<Duration>,
 }
 
 impl Signal {
@@ -74,12 +76,23 @@ impl Signal {
     }
 
     pub(crate) fn on_fetch_response(&self, bytes: usize, round_trip: Duration) {
+        // librdkafka also reports a request that has failed without a response.
+        if bytes == 0 {
+            return;
+        }
         self.fetched_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        let mut flags = self.flags.lock();
+        flags.slowest_fetch = flags.slowest_fetch.max(Some(round_trip));
         if bytes >= self.full_response {
-            let full = &mut self.flags.lock().full_responses;
+            let full = &mut flags.full_responses;
             full.count = full.count.saturating_add(1);
             full.waited += round_trip;
         }
+    }
+
+    /// Returns `None` if no fetch response has arrived since the last call.
+    pub(crate) fn take_slowest_fetch(&self) -> Option<Duration> {
+        self.flags.lock().slowest_fetch.take()
     }
 
     pub(crate) fn take_full_responses(&self) -> FullResponses {

@@ -17,6 +17,7 @@ mod reach;
 mod rebootstrap;
 mod recreation;
 mod replacement;
+mod slow_fetches;
 mod stamp;
 
 use catalog::Catalog;
@@ -28,12 +29,14 @@ pub(super) use leaders::Leaders;
 use reach::Reachability;
 use recreation::Recreations;
 pub(super) use replacement::{Action, Cause, Replacement};
+use slow_fetches::SlowFetches;
 pub(super) use stamp::{LastRead, STAMP_LEN, Stamp, TopicId, without_stamp};
 
 /// What the source knows of the cluster: its reachability, its leaders, and which topics exist.
 pub(crate) struct Cluster {
     catalog: Catalog,
     reach: Reachability,
+    slow_fetches: SlowFetches,
     leaders: Leaders,
     recreations: Recreations,
     deletions: Deletions,
@@ -44,6 +47,7 @@ impl Cluster {
         Self {
             catalog: Catalog::new(&options.topics, options.new_protocol),
             reach: Reachability::new(&options.group, &options.servers, &options.topics),
+            slow_fetches: SlowFetches::default(),
             leaders: Leaders::default(),
             recreations: Recreations::default(),
             deletions: Deletions::default(),

@@ -16,6 +16,9 @@ impl KafkaSource {
         if let Some(time) = self.signal.take_throttle() {
             self.cluster.on_throttle(time, now);
         }
+        if let Some(round_trip) = self.signal.take_slowest_fetch() {
+            self.cluster.on_fetch_response(&self.options, round_trip, now);
+        }
         let text = |code: Code| code.to_string();
         while let Some((tag, reply)) =
             self.client.next_reply().or_else(|| self.clients.stable()?.next_reply())

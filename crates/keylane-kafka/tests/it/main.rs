@@ -18,6 +18,7 @@ mod engine;
 mod far_broker;
 mod fetch;
 mod groups;
+mod idle_rebalance;
 mod isolation;
 #[cfg(not(feature = "dynamic-linking"))]
 mod log_texts;
@@ -34,6 +35,7 @@ mod protocols;
 mod real_broker;
 mod recovery;
 mod secrets;
+mod slow_link;
 mod starts;
 mod status;
 #[cfg(feature = "tls")]

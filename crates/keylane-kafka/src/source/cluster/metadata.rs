@@ -23,7 +23,20 @@ impl Cluster {
 
     /// Returns the timeout for a small request that can wait behind a fetch.
     pub(crate) fn probe_timeout(&self, options: &Options, now: Instant) -> Duration {
-        PROBE_TIMEOUT + options.fetch_wait + self.reach.throttle_delay(now)
+        // A quota also makes fetches slow, so the two delays do not add up.
+        let delay = self.reach.throttle_delay(now).max(self.slow_fetches.delay(now));
+        PROBE_TIMEOUT + options.fetch_wait + delay
+    }
+
+    /// Records that fetch responses have arrived, of which the slowest took `round_trip`.
+    pub(crate) fn on_fetch_response(
+        &mut self,
+        options: &Options,
+        round_trip: Duration,
+        now: Instant,
+    ) {
+        self.slow_fetches.record(round_trip.saturating_sub(options.fetch_wait), now);
+        self.reach.on_fetch_response();
     }
 
     /// Returns when the next probe is due, or `None` while one is in flight.

@@ -4,7 +4,8 @@
 //! librdkafka reports when an outage begins but not when it ends, and reports nothing if a broker
 //! accepts connections without responding. So the source sends a small metadata request, the
 //! *probe*, at the interval [`PROBE_INTERVAL`]. A response clears the error. If no response arrives
-//! within [`PROBE_TIMEOUT`], an error is reported.
+//! within [`PROBE_TIMEOUT`], an error is reported, unless a fetch response has arrived meanwhile:
+//! the probe shares its connection with fetches, and can wait behind them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -58,6 +59,8 @@ pub(super) struct Reachability {
     disconnect: Option<(String, u32)>,
     /// Why no broker responds. `None` while the cluster is reachable.
     down: Option<String>,
+    /// Whether `down` is the result of a failed probe, rather than librdkafka's report.
+    has_probe_failed: bool,
     /// The configured topics for which the cluster returns an error.
     missing: BTreeMap<String, Code>,
     /// The error with which the group has refused this member.
@@ -71,9 +74,9 @@ pub(super) struct Reachability {
     since_joining: u32,
     /// The longest recent throttle time, and when a broker last reported one.
     throttle: Option<(Duration, Instant)>,
-    /// Whether the throttle time has grown since the last probe was sent, so that the probe's
-    /// timeout is too short.
-    has_throttle_grown: bool,
+    /// Whether a failure of the probe in flight would show no outage: since it was sent, a fetch
+    /// response has arrived, or the throttle time has outgrown its timeout.
+    is_probe_excused: bool,
     /// The last error of the coordinator's connection during this join.
     coordinator: Option<String>,
     /// The number of recently lost assignments. A high count reveals a problem that affects only
@@ -107,13 +110,14 @@ impl Reachability {
             connection: None,
             disconnect: None,
             down: None,
+            has_probe_failed: false,
             missing: BTreeMap::new(),
             refused: None,
             since_refused: 0,
             replaced: None,
             since_joining: 0,
             throttle: None,
-            has_throttle_grown: false,
+            is_probe_excused: false,
             coordinator: None,
             handover: None,
             losses: 0,
@@ -149,7 +153,7 @@ impl Reachability {
     }
 
     pub(super) fn on_probe_sent(&mut self, tag: Tag, now: Instant) {
-        (self.probe_in_flight, self.has_throttle_grown) = (Some(tag), false);
+        (self.probe_in_flight, self.is_probe_excused) = (Some(tag), false);
         self.next_probe_at = Some(now + PROBE_INTERVAL);
     }
 
@@ -189,16 +193,26 @@ impl Reachability {
                     }
                 }
             }
-            Err(_) if self.has_throttle_grown => {}
+            Err(_) if self.is_probe_excused => {}
             Err(text) => {
                 let silent = || format!("no response from {}: {text}", self.servers);
                 // Report the last connection error, if any. A broker can accept the next connection
                 // and then stay silent, which raises no newer error.
                 let failed = self.connection.as_ref().map(|it| format!("{it}; no response since"));
                 self.down = Some(failed.unwrap_or_else(silent));
+                self.has_probe_failed = true;
             }
         }
         true
+    }
+
+    /// Records a fetch response, which shows that a broker responds. It does not end an outage that
+    /// librdkafka has reported, because the response may have arrived before that report.
+    pub(super) fn on_fetch_response(&mut self) {
+        self.is_probe_excused = true;
+        if std::mem::take(&mut self.has_probe_failed) {
+            self.down = None;
+        }
     }
 
     /// Makes the next probe due at once, and includes `topic` in it.
@@ -211,7 +225,7 @@ impl Reachability {
 
     pub(super) fn on_throttle(&mut self, time: Duration, now: Instant) {
         let known = self.throttle_delay(now) / 2;
-        self.has_throttle_grown |= time > known;
+        self.is_probe_excused |= time > known;
         self.throttle = Some((time.max(known), now));
     }
 
@@ -256,6 +270,7 @@ impl Reachability {
         } else if code == Code::ALL_DOWN {
             let unknown = || format!("{}: {text}", self.servers);
             self.down = Some(self.connection.clone().unwrap_or_else(unknown));
+            self.has_probe_failed = false;
             // Probe at once, because the first response ends the outage.
             self.next_probe_at = None;
         } else if code != Code::UNKNOWN_TOPIC {
@@ -517,6 +532,26 @@ mod tests {
         });
         assert_eq!(is_working, [true, false]);
         assert_eq!([68, 69].map(|at| reach.throttle_delay(now + at * second).as_secs()), [18, 0]);
+    }
+
+    #[test]
+    fn a_fetch_response_excuses_one_probe_and_no_reported_outage() {
+        let mut reach = reach("t");
+        reach.joined();
+        let is_working = [true, false].map(|has_fetched| {
+            reach.on_probe_sent(1, Instant::now());
+            if has_fetched {
+                reach.on_fetch_response();
+            }
+            reach.on_probe_response(1, &Err("Local: Timed out".to_owned()));
+            shown(&reach) == "Working"
+        });
+        assert_eq!(is_working, [true, false]);
+        reach.on_fetch_response();
+        assert_eq!(shown(&reach), "Working");
+        reach.on_client_error(Code::ALL_DOWN, "1/1 brokers are down");
+        reach.on_fetch_response();
+        assert_eq!(shown(&reach), "kafka group g: h:1: 1/1 brokers are down");
     }
 
     #[test]
