@@ -191,12 +191,14 @@ impl Case {
 
     /// How long each call sleeps.
     pub(super) fn call(&self) -> Duration {
-        Duration::from_millis(match self.condition {
-            // The loop makes one call at a time, so its live messages would wait for the whole
-            // backlog.
-            _ if self.client == Client::Loop => 0,
-            Condition::Bottleneck(_) => 10,
-            Condition::Incident(_) => 400,
+        Duration::from_millis(match (self.condition, self.client) {
+            // The loop makes one call at a time, and the link must remain the bottleneck.
+            (Condition::Bottleneck(_), Client::Loop) => 0,
+            (Condition::Bottleneck(_), _) => 10,
+            // About the rate of Keylane's 64 shards. A faster loop would have no backlog left, and
+            // so nothing to repeat.
+            (Condition::Incident(_), Client::Loop) => 6,
+            (Condition::Incident(_), _) => 400,
         })
     }
 
@@ -259,6 +261,17 @@ mod tests {
         assert_eq!(names(Broker::Rocketmq, &[], true).unwrap(), ["narrow-10mbit-direct-keylane"]);
         assert!(names(Broker::Kafka, &["proxy"], false).is_err());
         assert!(names(Broker::Kafka, &["hole"], true).is_err());
+    }
+
+    #[test]
+    fn in_an_incident_the_loop_has_keylanes_rate_and_a_lasting_backlog() {
+        let cases = select(Broker::Kafka, &["cut".to_owned()], false).unwrap();
+        let [ours, theirs] = cases[..] else { panic!("{cases:?}") };
+        let our_rate = crate::peers::handover::member::SHARDS as f64 / ours.call().as_secs_f64();
+        let their_rate = 1.0 / theirs.call().as_secs_f64();
+        assert!((0.9..1.1).contains(&(their_rate / our_rate)), "{their_rate} and {our_rate}");
+        // Two members, and for some time three, run for up to 150 s.
+        assert!(2.5 * 150.0 * their_rate < theirs.shape().messages as f64);
     }
 
     #[test]

@@ -15,6 +15,7 @@ use super::measures::{Measured, Observed, Span};
 use super::traffic::Traffic;
 use crate::brokers::Broker;
 use crate::outcome::{Ended, Failure};
+use crate::peers::handover::case::Client;
 use crate::peers::handover::group::{Group, MemberId, signal};
 use crate::peers::handover::launcher::{ClientIds, Launcher, Pace, Program};
 use crate::peers::handover::member::Failures;
@@ -113,6 +114,10 @@ impl<'a> Script<'a> {
             self.old = Some(member);
         }
         thread::sleep(SETTLE);
+        // The loop handles its live messages only after the backlog that it has fetched.
+        if self.case.client == Client::Loop {
+            return Ok(());
+        }
         let since_us = now_us();
         let shape = self.case.shape();
         self.groups[0].until("a call in each live queue", |group| {

@@ -28,7 +28,7 @@ pub(super) const NOT_READY: &str = "not ready";
 /// A queue or its lock was lost.
 pub(super) const LOST: &str = "lost";
 /// The number of shards, as in the README's program.
-pub(super) const SHARDS: usize = 64;
+pub(crate) const SHARDS: usize = 64;
 const TENANTS: u64 = 100;
 
 static IS_INSTANT: AtomicBool = AtomicBool::new(false);
