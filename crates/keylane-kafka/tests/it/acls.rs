@@ -139,6 +139,8 @@ fn health_names_a_write_only_topic_beside_a_readable_one() {
             start(source.set("group.protocol", protocol), StartFrom::Earliest);
         wait_for_denial(&consumer, &needs("Read", "topic", &user.sink));
         wait_for("the readable topic is handled", || payloads.lock().len() == 1);
+        user.allow(Read, Topic, &user.sink);
+        wait_for("the empty topic is healthy", || crate::observed::is_clean(&consumer));
     });
 }
 

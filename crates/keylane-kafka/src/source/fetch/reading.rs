@@ -63,6 +63,9 @@ impl Fetcher {
             };
             let fetching = cx.queues.get_mut(run.queue).filter(|state| state.is_fetching());
             let diverges_at = fetching.and_then(|state| {
+                if end.is_some() || !run.messages.is_empty() {
+                    state.progress.on_fetched();
+                }
                 if let Some(end) = end.and_then(Position::from_i64) {
                     state.history.on_end_reached(end);
                 }

@@ -41,6 +41,9 @@ pub(crate) struct Progress {
     reported: Option<String>,
     /// Ticks that the partition has waited for the engine since its end was last probed.
     paused: u64,
+    /// Whether the broker has denied the last fetch. A probe needs no permission to read, so it
+    /// would find such a partition healthy for as long as it is at its end.
+    is_denied: bool,
 }
 
 impl Progress {
@@ -48,10 +51,21 @@ impl Progress {
         self.fetch_error = Some(text.to_owned());
     }
 
+    /// Records that the broker has denied a fetch. Returns whether the previous one was allowed.
+    pub(crate) fn on_denied(&mut self) -> bool {
+        !std::mem::replace(&mut self.is_denied, true)
+    }
+
+    /// Records that a fetch has returned messages, or has reached the end.
+    pub(crate) fn on_fetched(&mut self) {
+        self.is_denied = false;
+    }
+
     /// Records the result of a probe: whether the partition has been read to its end.
     pub(crate) fn on_probe(&mut self, is_at_end: Result<bool, String>) {
         self.is_probing = false;
         self.probe_error = Some(match is_at_end {
+            Ok(true) if self.is_denied => return,
             Ok(true) => return self.set_healthy(self.position),
             Ok(false) => "timed out waiting for messages that the broker has".to_owned(),
             Err(error) => error,
@@ -59,8 +73,8 @@ impl Progress {
     }
 
     fn set_healthy(&mut self, position: Option<Position>) {
-        let (reported, paused) = (self.reported.take(), self.paused);
-        *self = Self { position, reported, paused, ..Self::default() };
+        let Self { reported, paused, is_denied, .. } = std::mem::take(self);
+        *self = Self { position, reported, paused, is_denied, ..Self::default() };
     }
 
     /// Counts a tick, and returns whether to send a probe.

@@ -57,6 +57,10 @@ impl Offsets {
             if fetch_error.code.is_unreadable_batch() {
                 state.halt = Some(Halt::Backoff);
                 cx.client.pause(&[queue], true);
+            } else if fetch_error.code == Code::TOPIC_DENIED && state.progress.on_denied() {
+                // Only after a seek does librdkafka report the same end again, which shows that a
+                // fetch of an idle partition is allowed.
+                state.halt = Some(Halt::Backoff);
             }
             let text = format!("fetch {queue} at {position}: {cause}");
             let error = SourceError::retryable(text);
