@@ -77,8 +77,6 @@ pub enum Outcome {
     HoldTenant(Duration),
     /// Like [`TryLater`](Self::TryLater), but the consumer also starts no call during the delay, at
     /// most a day. [`Consumer::release_holds`](crate::Consumer::release_holds) ends a hold early.
-    ///
-    /// A consumer without any flow-control option postpones only this message.
     HoldAll(Duration),
     /// The downstream service has requested this delay without specifying its scope, as with an
     /// HTTP 429 and `Retry-After`.
@@ -93,8 +91,8 @@ impl Outcome {
     /// Reports that the downstream service is unavailable: a refused connection, or an HTTP 503.
     ///
     /// The message is retried with backoff, and no attempt is counted. The call counts as a failure
-    /// for the circuit breakers. `give_up_after` applies only if the consumer's breaker sees other
-    /// calls succeed in the meantime.
+    /// for the circuit breakers. `give_up_after` applies only if other calls of the message's topic
+    /// succeed in the meantime.
     ///
     /// `retry_after` is the delay that the service has requested. The delay is capped at 30
     /// seconds. It ends early if another call succeeds, because the request may come from just one

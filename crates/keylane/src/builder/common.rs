@@ -82,6 +82,7 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
             self.config.shards = std::thread::available_parallelism().map_or(1, usize::from);
             self.config.derive_defaults();
         }
+        self.config.derive_fetch_growth(factory.ceiling(&self.config).calls);
         if factory.one_lane && !self.config.has_batch_max {
             // RocketMQ's Java client passes one message, and a ported listener may read only that.
             self = self.batch_max(1);
@@ -132,8 +133,8 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     ///
     /// Any earlier stop, such as on a signal, is an [error](Error::is_interrupted). The result is
     /// also an error if a queue has failed, if no topic matches the subscription, or if
-    /// only failing messages have kept the circuit breaker open or the dead-letter budget empty for
-    /// `stall_after`. An orderly
+    /// for `stall_after` only messages are left that keep the circuit breaker open, or that are invalid
+    /// and exceed the dead-letter budget. An orderly
     /// listener without auto-commit has to commit its last messages, or the consumer keeps waiting:
     /// [`Consumer::holding`] lists them.
     ///

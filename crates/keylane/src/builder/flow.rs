@@ -80,6 +80,7 @@ impl<S, M> ConsumerBuilder<S, M> {
     /// Sets the [circuit breaker](CircuitBreaker), which suspends the failure policy during a
     /// downstream outage, or turns it off with `None`. Default: on if the
     /// [failure policy](Self::failure) dead-letters or skips messages.
+    /// [Adaptive concurrency](Self::adaptive_concurrency) always has one.
     ///
     /// ```
     /// # use keylane::*;

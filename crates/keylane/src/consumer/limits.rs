@@ -16,6 +16,9 @@ impl Consumer {
     /// Sets or removes the [concurrency limit](crate::ConsumerBuilder::concurrency_limit). A lower
     /// limit takes effect as running calls end. With adaptive concurrency it is the upper bound.
     ///
+    /// Blocking calls and tickets that began while no limit, hold, rule, timeout or breaker applied
+    /// do not count against it.
+    ///
     /// # Errors
     ///
     /// [`Error::is_config`] if the value is out of range. Nothing changes.

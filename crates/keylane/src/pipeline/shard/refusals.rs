@@ -127,6 +127,17 @@ impl Shard {
         keys
     }
 
+    /// Returns whether every message is invalid and waits for a token, or waits behind such a
+    /// message. Only a success elsewhere or an operator can then let the shard continue.
+    pub(crate) fn only_awaits_tokens(&self) -> bool {
+        let has_claim = |held: &Held| held.tag.claim().is_some();
+        let waits = |lane: &Lane| lane.is_over_budget() && lane.first().is_some_and(has_claim);
+        !self.is_busy()
+            && self.intake.is_empty()
+            && self.tenants.as_ref().is_none_or(|tenants| !tenants.has_backlogs())
+            && self.lanes.iter().all(waits)
+    }
+
     /// Checks, without a call, whether a message's wait is over.
     pub(super) fn check_watch(&mut self, held: Held, watch: Watch, now: Instant) {
         if !held.epoch.admits(now) || self.lanes.is_ruled(&held) {

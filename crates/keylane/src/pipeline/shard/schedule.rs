@@ -122,6 +122,7 @@ impl Shard {
         let (since, keys) = self.in_flight.finish(call);
         let reused = Arc::get_mut(call).expect("the shard has given its share back");
         self.measure(reused, verdicts, since, now);
+        self.flow.count_successes(reused, verdicts, verdicts.begun_at.unwrap_or(since));
         self.finish_all(reused, out);
         verdicts.clear();
         reused.clear();

@@ -80,7 +80,7 @@ impl Shard {
         }
         if !verdicts.all_done() || !self.flow.shared.is_idle() {
             self.review_call(call, verdicts, since, now);
-        } else if self.flow.shared.counts_successes {
+        } else {
             self.flow.count_successes(call, verdicts, verdicts.begun_at.unwrap_or(since));
         }
         if let Some((error, panicked)) = verdicts.whole.take() {

@@ -3,7 +3,7 @@
 use keylane::{Exhausted, OrderlyStatus};
 
 use super::*;
-use crate::support::by_prefix;
+use crate::support::{by_prefix, runtime};
 
 /// Sends live traffic to `busy` until `queue` is committed up to `end`.
 fn await_commit_beside(script: &Script, busy: QueueId, (queue, end): (QueueId, u64)) {
@@ -109,6 +109,37 @@ fn a_twentieth_of_a_backlog_that_is_invalid() {
         assert_eq!(consumer.metrics().dead_lettered, 500, "{refusal}");
         consumer.stop(PATIENCE).unwrap();
     }
+}
+
+#[test]
+fn a_hundredth_of_an_async_listeners_backlog_with_only_a_sink() {
+    let script = script();
+    let end = send(&script, q(0), 6_000, |at| (at % 3).to_string());
+    let listener = listen::async_each_on(runtime(), |message: Message, _| async move {
+        tokio::task::yield_now().await;
+        Ok(if message.offset().get() % 100 == 7 { malformed() } else { Outcome::Done })
+    });
+    let consumer = builder(&script, policy()).start(listener).unwrap();
+    await_commit(&script, q(0), end);
+    assert_eq!(consumer.metrics().dead_lettered, 60);
+    consumer.stop(PATIENCE).unwrap();
+}
+
+#[test]
+fn a_backfill_in_which_an_invalid_message_waits_during_a_long_postponement() {
+    let script = script();
+    send(&script, q(0), BURST + 1, |at| at.to_string());
+    send(&script, q(0), 100, |_| "live/only".into());
+    let is_first = AtomicBool::new(true);
+    let listener = listen::handler(move |message| match is_live(message) {
+        true if is_first.swap(false, Ordering::Relaxed) => Outcome::TryLater(SECOND),
+        true => Outcome::Done,
+        false => malformed(),
+    });
+    let builder = builder(&script, policy()).stop_at_end(true).stall_after(SECOND / 2);
+    let consumer = builder.start(listener).unwrap();
+    consumer.wait().unwrap();
+    assert_eq!(consumer.metrics().dead_lettered, BURST + 1);
 }
 
 #[test]

@@ -116,15 +116,18 @@ impl SourceLoop {
         self.incomplete = Some(reason);
     }
 
-    /// Describes the keys that keep a backfill from ending because they wait for the dead-letter
-    /// budget, which no further success refills.
+    /// Describes the invalid messages that keep a backfill from ending: they wait for tokens, and no
+    /// message is left or can be admitted whose success would add one.
     fn blocked_by_budget(&self, stalled_for: Duration) -> Option<String> {
         if stalled_for < self.config.stall_after || self.shared.gate.state() != GateState::Open {
             return None;
         }
-        let has_calls =
-            self.shards.iter().any(|cell| cell.shard.lock().running_messages().next().is_some());
-        if has_calls {
+        let admits_no_more = |queue: &Queue| {
+            queue.is_admitted_to_end() || queue.is_at_barrier() || queue.has_backlog()
+        };
+        let is_blocked = self.queues.iter().all(admits_no_more)
+            && self.shards.iter().all(|cell| cell.shard.lock().only_awaits_tokens());
+        if !is_blocked {
             return None;
         }
         Some(self.budget_problem()?.to_string())

@@ -102,10 +102,3 @@ impl Queue {
         }
     }
 }
-
-impl Queue {
-    /// Returns the size of the next message that waits for the budget.
-    pub(crate) fn next_size(&self) -> Option<usize> {
-        Some(self.reading()?.backlog.as_slice().first()?.size())
-    }
-}

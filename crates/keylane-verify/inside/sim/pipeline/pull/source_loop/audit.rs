@@ -138,9 +138,9 @@ impl SourceLoop {
             } else if limit == Some(Limit::ParkedMemory) {
                 continue; // It counts the overhead of each message, which `has_room` does not.
             }
-            let fits = queue.next_size().is_none_or(|size| size <= config.in_flight_bytes_max / 2);
+            let fits = !self.is_hard_limit(Limit::Bytes, reading, tracker);
             if has_room && fits && tracker.span() < config.span_max {
-                starved.push(waits());
+                starved.push(format!("{} at {limit:?}", waits()));
             }
         }
         (starved, self.numbers.step)
