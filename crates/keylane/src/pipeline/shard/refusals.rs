@@ -130,8 +130,11 @@ impl Shard {
     /// Returns whether every message is invalid and waits for a token, or waits behind such a
     /// message. Only a success elsewhere or an operator can then let the shard continue.
     pub(crate) fn only_awaits_tokens(&self) -> bool {
-        let has_claim = |held: &Held| held.tag.claim().is_some();
-        let waits = |lane: &Lane| lane.is_over_budget() && lane.first().is_some_and(has_claim);
+        let lacks_token = |held: &Held| {
+            held.tag.claim().is_some()
+                && !self.flow.shared.has_token_for(&held.message, &held.epoch)
+        };
+        let waits = |lane: &Lane| lane.is_over_budget() && lane.first().is_some_and(lacks_token);
         !self.is_busy()
             && self.intake.is_empty()
             && self.tenants.as_ref().is_none_or(|tenants| !tenants.has_backlogs())

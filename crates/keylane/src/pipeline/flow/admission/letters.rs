@@ -87,6 +87,13 @@ impl Flow {
         has_token
     }
 
+    /// Returns whether an invalid message would get its tokens now.
+    pub(crate) fn has_token_for(&self, message: &Message, epoch: &Epoch) -> bool {
+        let Some(budget) = &self.letter_budget else { return true };
+        let request = self.request(&self.topics.get(message.topic()));
+        epoch.is_budget_lifted(message.offset()) || budget.lock().refill_invalid(request)
+    }
+
     fn request(&self, topic: &Topic) -> Request {
         let counts = |successes, waiters: &Waiters| Counts {
             successes,
