@@ -126,7 +126,7 @@ impl SourceLoop {
         let unfinished: u64 = trackers().map(|(_, tracker)| tracker.unfinished()).sum();
         let parked: usize = self.shards.iter().map(|it| it.shard.lock().behind_their_key()).sum();
         let has_room = config.parks()
-            && unfinished < (parked + config.in_flight_max / 4) as u64
+            && unfinished < (parked + config.queue_max() / 4) as u64
             && self.backpressure.total().bytes < config.in_flight_bytes_max / 8;
         for (queue, tracker) in trackers().filter(|(it, _)| it.has_backlog()) {
             let is_held = queue.is_at_barrier() || queue.waits_for_mark();
