@@ -69,7 +69,10 @@ fn seek_ahead_of_a_stuck_key(service: Service, time_ms: u128) {
         format!("seek --admin {} --partition {queue} --to", running.admin_address().unwrap());
     let plan = |to: &str| {
         until("the lookup", || {
-            shell.json(&format!("{seek} {to} --dry-run")).pop().filter(|it| it["to"].is_u64())
+            shell
+                .json(&format!("{seek} {to} --skip --dry-run"))
+                .pop()
+                .filter(|it| it["to"].is_u64())
         })
     };
     assert_fields(&plan(&time.to_string()), json!({"from": 0, "to": 4, "skipped_unfinished": 4}));

@@ -101,19 +101,18 @@ fn a_gradual_outage_costs_no_message(mut topic: Topic) {
 
 fn one_command_releases_invalid_messages(mut topic: Topic) {
     let queue = topic.queues[0];
-    let member = topic.start(&[]);
-    let (mut valid, mut invalid) = (0, 0);
     for (keys, count, payload) in
         [(0, 21, "malformed"), (100, 300, "malformed"), (0, 21, "rejected")]
     {
+        // Only successes refill a member's burst, so each case needs a new member.
+        let member = topic.start(&[]);
+        let valid = keys.max(1);
         topic.send(&spread(queue, keys, count, payload));
-        topic.send(&spread(queue, keys, keys.max(1), "valid"));
-        member.lift_budget(valid + invalid + count + keys.max(1), (valid, invalid + BURST));
-        valid += keys.max(1);
-        invalid += count;
-        assert_eq!(member.finished(valid + invalid), (valid, invalid), "{count} {payload}");
+        topic.send(&spread(queue, keys, valid, "valid"));
+        member.lift_budget(count + valid, (0, BURST));
+        assert_eq!(member.finished(count + valid), (valid, count), "{count} {payload}");
+        member.stop();
     }
-    member.stop();
 }
 
 macro_rules! on_both_brokers {
