@@ -192,7 +192,9 @@ fn choose<'a>(
     require(is_own && latest.offset >= committed, "its offset was moved")?;
     let is_same = records.iter().filter_map(|it| it.stream).all(|it| evidence.reads(it));
     require(is_same, "its filter, or the option `key` or `unreadable`, has changed")?;
-    require(evidence.is_recent(latest.stored_ms)?, "its record is older than handover_max_age")?;
+    // A later record can have arrived long after it was written, from a member that was suspended.
+    // The sealed record cannot: its writer received the acknowledgement in time.
+    require(evidence.is_recent(sealed.stored_ms)?, "its record is older than handover_max_age")?;
     // If the record's offset is above the broker's, the new owner skips the messages in between.
     // Skipping is safe only if those messages are unchanged. To prove that, the record's
     // fingerprinted message (the witness) must be at or after the last skipped message.
