@@ -144,6 +144,9 @@ pub(crate) struct Config {
     pub(crate) has_batch_max: bool,
     pub(crate) linger: Duration,
     pub(crate) fetch_max: usize,
+    /// How far a fetch may grow beyond `fetch_max`. Setting that option fixes this too; otherwise
+    /// it is derived from the workers at the start.
+    pub(crate) grown_fetch_max: Option<usize>,
     pub(crate) fetch_bytes_max: usize,
     pub(crate) in_flight_max: usize,
     pub(crate) has_in_flight_max: bool,
@@ -216,6 +219,7 @@ impl Default for Config {
             has_batch_max: false,
             linger: Duration::ZERO,
             fetch_max: 512,
+            grown_fetch_max: None,
             fetch_bytes_max: 4 << 20,
             in_flight_max: IN_FLIGHT,
             has_in_flight_max: false,
@@ -424,6 +428,19 @@ impl Config {
         }
         if !self.has_channel_capacity {
             self.channel_capacity = per_shard.min(self.in_flight_max).max(CHANNEL_CAPACITY);
+        }
+    }
+
+    /// Lets the default fetch grow for this many threads or futures.
+    pub(crate) fn derive_fetch_growth(&mut self, workers: usize) {
+        /// A source may deliver only one fetch per round trip, and this many calls of 10 ms cover
+        /// a round trip of 160 ms.
+        const PER_WORKER: usize = 16;
+        /// The source thread admits a fetch at once, which delays the other queues.
+        const MAX: usize = 4_096;
+        // In queue-locked mode, a queue feeds only one worker.
+        if self.mode != Mode::QueueLocked {
+            self.grown_fetch_max.get_or_insert(workers.saturating_mul(PER_WORKER).min(MAX));
         }
     }
 

@@ -131,9 +131,13 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
         self
     }
 
-    /// Sets the maximum number of messages per fetch of a queue. Default: 512; 1 to 1,048,576.
+    /// Sets the maximum number of messages per fetch of a queue; 1 to 1,048,576.
+    ///
+    /// The default is 512. With more than 32 threads or futures on few queues, it grows with the
+    /// throughput, up to 4,096, so that one queue of a distant broker can keep them busy.
     pub fn fetch_max(mut self, messages: usize) -> Self {
         self.config.fetch_max = messages;
+        self.config.grown_fetch_max = Some(messages);
         self
     }
 

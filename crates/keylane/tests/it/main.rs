@@ -25,6 +25,7 @@ mod defaults;
 mod delayed;
 mod deprecated;
 mod ending;
+mod fetch_size;
 mod flow;
 #[cfg(feature = "tokio")]
 mod futures;

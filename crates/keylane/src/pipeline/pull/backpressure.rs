@@ -211,7 +211,11 @@ impl Backpressure {
 /// Limits on fetching.
 impl Backpressure {
     pub(crate) fn fetch_limits(&self) -> FetchLimits {
-        FetchLimits { bytes: self.budget.fetch_bytes(self.policy.fetch.bytes), ..self.policy.fetch }
+        let Policy { fetch, grown_fetch_max, .. } = self.policy;
+        FetchLimits {
+            messages: self.budget.fetch_messages(grown_fetch_max).max(fetch.messages),
+            bytes: self.budget.fetch_bytes(fetch.bytes),
+        }
     }
 
     pub(crate) fn note_fetch(&self, account: &mut Account) {

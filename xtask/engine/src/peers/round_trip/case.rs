@@ -35,9 +35,13 @@ pub(super) enum Variant {
     Live,
 }
 
-const CASES: [Case; 14] = [
+const CASES: [Case; 18] = [
     case(1, 2, 256, Variant::Plain),
     case(1, 10, 256, Variant::Plain),
+    case(1, 30, 256, Variant::Plain),
+    case(1, 80, 256, Variant::Plain),
+    case(1, 2, 1_024, Variant::Plain),
+    case(1, 30, 1_024, Variant::Plain),
     case(4, 2, 256, Variant::Plain),
     case(4, 5, 256, Variant::Plain),
     case(4, 10, 256, Variant::Plain),
@@ -59,7 +63,8 @@ const fn case(queues: u32, round_trip_ms: u32, threads: u32, variant: Variant) -
 impl Case {
     /// Returns the name that `--cases` matches.
     pub(super) fn name(self) -> String {
-        format!("{}queues-{}ms-{}", self.queues, self.round_trip_ms, self.variant.name())
+        let Self { queues, round_trip_ms, threads, variant } = self;
+        format!("{queues}queues-{round_trip_ms}ms-{threads}threads-{}", variant.name())
     }
 
     pub(super) fn setting(self, messages: u64) -> Setting {

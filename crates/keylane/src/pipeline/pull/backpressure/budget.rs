@@ -159,6 +159,12 @@ impl Budget {
         used.messages >= self.reserve.messages && self.shared.messages >= self.shared_max.messages
     }
 
+    /// Returns how many messages a fetch may grow to, capped at `most`. Such fetches of all queues
+    /// add up to a quarter of the window, so they stay small for a slow listener or many queues.
+    pub(super) fn fetch_messages(&self, most: usize) -> usize {
+        most.min(self.reserve.messages.min(self.queue_messages_max) / 2)
+    }
+
     /// Returns the byte limit for a fetch, capped at `most`. Each queue buffers at most one fetch,
     /// so backlogs stay within half of the budget unless [`FETCH_MIN`] applies.
     pub(super) fn fetch_bytes(&self, most: usize) -> usize {

@@ -24,6 +24,8 @@ pub(super) struct Policy {
     pub(super) memory: Memory,
     pub(super) span_max: u64,
     pub(super) fetch: FetchLimits,
+    /// How far a fetch's limit on messages may grow with its queue's share of the window.
+    pub(super) grown_fetch_max: usize,
     /// Whether the window's size adapts to the measured throughput.
     pub(super) has_timed_window: bool,
     /// Whether messages that wait behind their own key stop counting against the window.
@@ -47,6 +49,7 @@ impl Policy {
             memory: Memory(config.in_flight_bytes_max),
             span_max: config.span_max,
             fetch: FetchLimits { messages: config.fetch_max, bytes: config.fetch_bytes_max },
+            grown_fetch_max: config.grown_fetch_max.unwrap_or(config.fetch_max),
             has_timed_window: parks && !config.has_in_flight_max && !reads_ahead,
             parks,
             spills: config.spill.is_some(),
