@@ -84,6 +84,11 @@ impl WeakClient {
         }
     }
 
+    /// Returns whether requests wait for an exclusive connection, because the server limits them.
+    pub(crate) fn lacks_connections(&self, address: &str) -> bool {
+        self.upgrade().is_some_and(|client| client.0.pool.lock().has_waiting(address))
+    }
+
     fn upgrade(&self) -> Option<Client> {
         self.0.upgrade().map(Client)
     }
@@ -369,14 +374,15 @@ impl Client {
     /// after a later refresh of the routes.
     fn close_obsolete_links(&self) {
         let routes = self.0.routes.lock();
+        let is_needed = |address: &String| {
+            !routes.is_obsolete(address) || self.0.name_servers.contains(address)
+        };
         if let Some(links) = &mut *self.0.links.lock() {
-            let is_needed =
-                |it: &String| !routes.is_obsolete(it) || self.0.name_servers.contains(it);
             links.retain(|address, slot| is_needed(address) || !slot.is_free());
         }
-        self.0.pool.lock().close_idle(Instant::now());
-        self.0.bulk.lock().close_idle(Instant::now());
-        self.0.live.lock().close_idle(Instant::now());
+        self.0.pool.lock().close_idle(Instant::now(), is_needed);
+        self.0.bulk.lock().close_idle(Instant::now(), is_needed);
+        self.0.live.lock().close_idle(Instant::now(), is_needed);
     }
 
     fn open_link(&self, address: &str, listen: Arc<dyn LinkListener>) -> Result<Link, Error> {

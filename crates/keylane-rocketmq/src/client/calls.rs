@@ -72,12 +72,14 @@ pub(crate) struct Call {
     pub(crate) sent: Instant,
     pub(crate) deadline: Instant,
     timeout: Timeout,
+    /// When the server had read the request at the latest. Set once a newer one has a response.
+    read_by: Option<Instant>,
     pub(crate) reply: Reply,
 }
 
 impl Call {
     pub(crate) fn new(sent: Instant, timeout: Timeout, reply: Reply) -> Self {
-        Self { sent, deadline: sent + timeout.total, timeout, reply }
+        Self { sent, deadline: sent + timeout.total, timeout, read_by: None, reply }
     }
 
     /// Returns the call with a callback that `wrap` builds around the present one.
@@ -85,10 +87,33 @@ impl Call {
         Self { reply: wrap(self.reply), ..self }
     }
 
+    /// Postpones the deadline of a transfer whose response may still come.
+    ///
+    /// A server reads no requests from a connection that is full. It later serves all that have
+    /// piled up in any order, and only then begins to hold the long polls among them. So the time
+    /// counts from `blocked_until`, if that is later than the request.
+    fn extend(
+        &mut self,
+        heard: Instant,
+        blocked_until: Option<Instant>,
+        newest_answered: Option<Instant>,
+    ) {
+        let Timeout { total, silence: Some(silence), held } = self.timeout else { return };
+        let read_by = self.read_by.unwrap_or(self.sent.max(blocked_until.unwrap_or(self.sent)));
+        if newest_answered > Some(self.sent) {
+            self.read_by = Some(read_by);
+        }
+        self.deadline = self.deadline.max(read_by + total);
+        let is_overtaken = newest_answered > Some(read_by + held + OVERTAKEN_MAX);
+        if !is_overtaken {
+            self.deadline = self.deadline.max(heard + silence);
+        }
+    }
+
     /// Returns a function that creates a call with the same deadline.
     pub(crate) fn repeater(&self) -> impl FnOnce(Reply) -> Self + use<> {
         let Self { sent, deadline, timeout, .. } = *self;
-        move |reply| Self { sent, deadline, timeout, reply }
+        move |reply| Self { sent, deadline, timeout, read_by: None, reply }
     }
 }
 
@@ -113,7 +138,8 @@ pub(crate) struct Calls {
     has_received: bool,
     /// Whether a part of a frame has arrived.
     is_receiving: bool,
-    congested_until: Option<Instant>,
+    /// When the last slow frame ended.
+    slow_frame_at: Option<Instant>,
 }
 
 impl Calls {
@@ -128,7 +154,7 @@ impl Calls {
             newest_answered: None,
             has_received: false,
             is_receiving: false,
-            congested_until: None,
+            slow_frame_at: None,
         }
     }
 
@@ -200,13 +226,13 @@ impl Calls {
         self.has_received = true;
         self.is_receiving = false;
         if transfer_time >= SLOW_FRAME {
-            self.congested_until = Some(now + CONGESTION_LASTS);
+            self.slow_frame_at = Some(now);
         }
     }
 
     /// Returns whether a frame is arriving, or a recent one was slow.
     pub(crate) fn is_congested(&self, now: Instant) -> bool {
-        self.is_receiving || self.congested_until.is_some_and(|until| now < until)
+        self.is_receiving || self.slow_frame_at.is_some_and(|at| now < at + CONGESTION_LASTS)
     }
 
     /// Returns whether any connection of this link has ever received a frame.
@@ -225,14 +251,9 @@ impl Calls {
         if self.next_expiry_check.is_none_or(|at| now < at) {
             return (Vec::new(), false);
         }
-        for call in self.waiting.values_mut() {
-            // Newer requests are expected to overtake a long poll while the broker holds it.
-            let served_by = call.sent + call.timeout.held + OVERTAKEN_MAX;
-            let is_overtaken = self.newest_answered > Some(served_by);
-            if let (Some(silence), Some(heard), false) =
-                (call.timeout.silence, self.last_received_at, is_overtaken)
-            {
-                call.deadline = call.deadline.max(heard + silence);
+        if let Some(heard) = self.last_received_at {
+            for call in self.waiting.values_mut() {
+                call.extend(heard, self.slow_frame_at, self.newest_answered);
             }
         }
         let late = |call: &Call| call.deadline <= now;
@@ -246,136 +267,4 @@ impl Calls {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn call(sent: Instant, seconds: u64) -> Call {
-        Call::new(sent, Timeout::fixed(Duration::from_secs(seconds)), Reply::new(|_| {}))
-    }
-
-    fn at(start: Instant, seconds: u64) -> Instant {
-        start + Duration::from_secs(seconds)
-    }
-
-    fn register(calls: &mut Calls, call: Call) -> i32 {
-        let opaque = calls.next_request_id();
-        assert!(calls.register(opaque, call).is_ok());
-        opaque
-    }
-
-    #[test]
-    fn a_call_leaves_once() {
-        let start = Instant::now();
-        let mut calls = Calls::new();
-        let connection = calls.connected();
-        let (first, second) =
-            (register(&mut calls, call(start, 1)), register(&mut calls, call(start, 1)));
-        assert_ne!(first, second);
-        assert!(calls.answered(first).is_some());
-        assert!(calls.answered(first).is_none());
-        assert_eq!(calls.expire(at(start, 1)).0.len(), 1);
-        assert!(calls.answered(second).is_none());
-        assert_eq!(calls.disconnected(connection).map(|left| left.len()), Some(0));
-    }
-
-    #[test]
-    fn without_a_connection_a_call_comes_back() {
-        let mut calls = Calls::new();
-        assert!(calls.register(1, call(Instant::now(), 1)).is_err());
-    }
-
-    #[test]
-    fn the_end_of_an_old_connection_is_not_the_end_of_the_new_one() {
-        let mut calls = Calls::new();
-        let old = calls.connected();
-        assert!(calls.disconnected(old).is_some());
-        let new = calls.connected();
-        register(&mut calls, call(Instant::now(), 1));
-        assert!(calls.disconnected(old).is_none());
-        assert!(calls.is_connected());
-        assert_eq!(calls.disconnected(new).map(|left| left.len()), Some(1));
-    }
-
-    #[test]
-    fn deadlines_are_looked_at_in_time_and_not_before() {
-        let start = Instant::now();
-        let mut calls = Calls::new();
-        calls.connected();
-        register(&mut calls, call(start, 30));
-        let early = register(&mut calls, call(start, 5));
-        assert_eq!(calls.next_expiry_check(), Some(at(start, 5)));
-        assert!(calls.expire(at(start, 4)).0.is_empty());
-        calls.answered(early);
-        assert_eq!(calls.next_expiry_check(), Some(at(start, 5)), "an answer does not search");
-        assert!(calls.expire(at(start, 5)).0.is_empty());
-        assert_eq!(calls.next_expiry_check(), Some(at(start, 30)));
-        assert_eq!(calls.expire(at(start, 30)).0.len(), 1);
-        assert_eq!(calls.next_expiry_check(), None);
-    }
-
-    #[test]
-    fn a_transfer_expires_once_its_connection_is_silent_or_has_skipped_it() {
-        for is_overtaken in [false, true] {
-            let start = Instant::now();
-            let mut calls = Calls::new();
-            calls.connected();
-            let timeout = Timeout::of_transfer(Duration::ZERO, Duration::from_secs(5));
-            register(&mut calls, Call::new(start, timeout, Reply::new(|_| {})));
-            let other = register(&mut calls, call(at(start, if is_overtaken { 2 } else { 1 }), 5));
-            calls.answered(other);
-            let mut expired_at = Vec::new();
-            for second in 3..30 {
-                calls.record_bytes(at(start, second.min(20)));
-                expired_at.extend(calls.expire(at(start, second)).0.iter().map(|_| second));
-            }
-            assert_eq!(expired_at, [if is_overtaken { 5 } else { 25 }]);
-        }
-    }
-
-    #[test]
-    fn a_long_poll_is_overtaken_only_by_a_request_from_after_its_hold() {
-        for (other_sent, expected) in [(7, 25), (8, 11)] {
-            let start = Instant::now();
-            let mut calls = Calls::new();
-            calls.connected();
-            let timeout = Timeout::of_transfer(Duration::from_secs(6), Duration::from_secs(5));
-            register(&mut calls, Call::new(start, timeout, Reply::new(|_| {})));
-            let other = register(&mut calls, call(at(start, other_sent), 5));
-            calls.answered(other);
-            let mut expired_at = Vec::new();
-            for second in 9..30 {
-                calls.record_bytes(at(start, second.min(20)));
-                expired_at.extend(calls.expire(at(start, second)).0.iter().map(|_| second));
-            }
-            assert_eq!(expired_at, [expected]);
-        }
-    }
-
-    #[test]
-    fn a_connection_is_congested_during_any_frame_and_after_a_slow_one() {
-        let start = Instant::now();
-        let mut calls = Calls::new();
-        calls.record_bytes(start);
-        assert!(calls.is_congested(start));
-        calls.record_frame(SLOW_FRAME / 2, start);
-        assert!(!calls.is_congested(start));
-        calls.record_frame(SLOW_FRAME, start);
-        assert!(calls.is_congested(at(start, 11)) && !calls.is_congested(at(start, 12)));
-    }
-
-    #[test]
-    fn a_connection_is_dead_when_nothing_came_since_the_call() {
-        let start = Instant::now();
-        let mut calls = Calls::new();
-        calls.connected();
-        register(&mut calls, call(start, 1));
-        assert!(calls.expire(at(start, 1)).1, "nothing ever came");
-        calls.record_bytes(at(start, 1));
-        register(&mut calls, call(at(start, 2), 1));
-        assert!(calls.expire(at(start, 3)).1, "the last thing came before the call");
-        register(&mut calls, call(at(start, 4), 1));
-        calls.record_bytes(at(start, 4));
-        let (expired, silent) = calls.expire(at(start, 5));
-        assert_eq!((expired.len(), silent), (1, false), "slow, not dead");
-    }
-}
+mod tests;

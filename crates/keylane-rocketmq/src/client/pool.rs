@@ -107,6 +107,10 @@ impl<L, R> Pool<L, R> {
         server.waiting.len() + server.slots.iter().filter(|slot| !slot.is_free()).count()
     }
 
+    pub(super) fn has_waiting(&self, address: &str) -> bool {
+        self.servers.get(address).is_some_and(|server| !server.waiting.is_empty())
+    }
+
     pub(super) fn push(&mut self, address: &str, request: R, now: Instant) {
         self.server(address, now).waiting.push_back(request);
     }
@@ -168,8 +172,12 @@ impl<L, R> Pool<L, R> {
         known == usize::MAX
     }
 
-    pub(super) fn close_idle(&mut self, now: Instant) {
-        self.servers.retain(|_, server| {
+    /// Closes the idle links, and all free links to servers that are no longer needed.
+    pub(super) fn close_idle(&mut self, now: Instant, is_needed: impl Fn(&String) -> bool) {
+        self.servers.retain(|address, server| {
+            if !is_needed(address) && server.waiting.is_empty() {
+                server.slots.retain(|slot| !slot.is_free());
+            }
             server.close_unused(now);
             !server.slots.is_empty() || !server.waiting.is_empty()
         });

@@ -9,6 +9,7 @@
 //! | [`window`] | several pulls of one queue's backlog in flight |
 //! | [`budget`] | limits the pulls in flight at each broker |
 //! | [`pull`] | the requests that make up one pull |
+//! | [`connection`] | chooses the connection of a pull |
 //! | [`decode`] | decodes a response, on the thread that read it |
 //! | [`reset_checks`] | detects an offset reset on an idle or paused queue |
 //! | [`witness`] | detects that a queue has reused its offsets |
@@ -36,6 +37,7 @@ use window::WindowPull;
 use witness::Witnesses;
 
 pub(super) mod budget;
+mod connection;
 pub(crate) mod decode;
 mod end_offsets;
 mod first_offsets;
@@ -244,6 +246,12 @@ impl Member {
         let Some(queue) = self.queues.get_mut(&id) else { return };
         let cause = Cause::of(answer.as_ref().err());
         let refused = answer.as_ref().err().and_then(Error::code);
+        // A proxy may have discarded the response, and would do so again in the same burst.
+        if answer.as_ref().is_err_and(Error::is_unanswered)
+            && self.group.master_of(id).is_some_and(|address| self.group.is_proxy(address))
+        {
+            queue.expect_heavy_traffic();
+        }
         let next = queue.pulled(generation, answer, now.saturating_duration_since(sent), now);
         if let (Some(code), Next::Trouble(..)) = (refused, &next) {
             let address = self.group.master_of(id).map(str::to_owned);

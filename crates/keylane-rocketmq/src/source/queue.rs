@@ -155,6 +155,12 @@ impl Queue {
         self.reader().is_some_and(Reader::has_more)
     }
 
+    pub(crate) fn expect_heavy_traffic(&mut self) {
+        if let Phase::Reading(reader) = &mut self.phase {
+            reader.expect_heavy_traffic();
+        }
+    }
+
     pub(crate) fn is_revoking(&self) -> bool {
         matches!(self.phase, Phase::Revoking { .. })
     }

@@ -40,6 +40,9 @@ const IDLE_SHARE_MAX: f64 = 0.02;
 /// What remains of the budget after one round of slow pulls. The step is small, because a distant
 /// link becomes idle as soon as the budget is too low.
 const SHRINK_TO: f64 = 0.875;
+/// How long the budget does not shrink after a slow pull has found the link idle. If only some
+/// reads are slow, a busy moment does not show that fewer pulls would fill the link.
+const IDLE_LASTS: Duration = Duration::from_secs(10);
 /// How long a link counts as slow after a slow response.
 const SLOW_LASTS: Duration = Duration::from_secs(10);
 
@@ -83,6 +86,8 @@ pub(crate) struct Received {
     pub(super) ended: Instant,
     /// The time from the first byte to the last.
     pub(super) transfer_time: Duration,
+    /// Whether other pulls wait for a connection. More pulls could not use an idle link then.
+    pub(super) lacks_connections: bool,
 }
 
 impl Permit {
@@ -103,6 +108,8 @@ pub(super) struct Budget {
     last_served: Line,
     delay_max: Duration,
     busy: BusyPeriods,
+    /// Pulls that were sent before this time do not shrink the budget.
+    idle_until: Option<Instant>,
     slow_until: Option<Instant>,
     last_response_at: Option<Instant>,
 }
@@ -120,6 +127,7 @@ impl Budget {
             last_served: Line::Lagging,
             delay_max: DELAY_MAX.min(timeout / 5),
             busy: BusyPeriods::default(),
+            idle_until: None,
             slow_until: None,
             last_response_at: None,
         }
@@ -171,7 +179,7 @@ impl Budget {
         let was_binding = self.used >= self.limit;
         self.used -= permit.slots;
         self.live_pulls -= usize::from(permit.line == Line::Live);
-        let Received { bytes, sent, ended, transfer_time } = match transfer {
+        let Received { bytes, sent, ended, transfer_time, lacks_connections } = match transfer {
             Transfer::Received(received) => received,
             Transfer::Failed => return self.slow_until = None,
             Transfer::None => return,
@@ -186,16 +194,26 @@ impl Budget {
         if permit.is_extra {
             return;
         }
-        let idle_share = if is_slow { 1.0 - self.busy.share(sent, ended) } else { 1.0 };
+        let idle_share = if !is_slow {
+            1.0
+        } else if lacks_connections {
+            self.idle_until = None;
+            0.0
+        } else {
+            1.0 - self.busy.share(sent, ended)
+        };
         if idle_share > IDLE_SHARE_MAX {
+            if took > self.delay_max {
+                self.idle_until = Some(ended + IDLE_LASTS);
+            }
             if was_binding {
                 let slots = scale(slots_for(bytes), idle_share).max(1);
                 self.limit = (self.limit + slots).min(SLOTS_MAX);
             }
-        } else if took > self.delay_max {
+        } else if took > self.delay_max && self.idle_until.is_none_or(|until| until < sent) {
             // All pulls of a round scale the same budget, so their steps do not add up. If the link
-            // has narrowed sharply, one step brings the responses down to twice `delay_max`.
-            let factor = SHRINK_TO.min((2 * self.delay_max).div_duration_f64(took));
+            // has narrowed sharply, one step brings the responses within the request timeout.
+            let factor = SHRINK_TO.min((4 * self.delay_max).div_duration_f64(took));
             self.limit = self.limit.min(scale(permit.limit, factor)).max(PULL_SLOTS_MAX);
         }
     }
@@ -221,5 +239,7 @@ fn scale(slots: usize, share: f64) -> usize {
     (slots as f64 * share) as usize
 }
 
+#[cfg(test)]
+mod model;
 #[cfg(test)]
 mod tests;

@@ -11,14 +11,6 @@
 //! - A check for an offset reset is inline. Brokers keep an inline filter for the group's lag
 //!   metrics, so the check always sends the user's filter.
 //! - Brokers ignore an inline SQL filter that does not compile, so the filter is validated first.
-//!
-//! A proxy discards responses that queue up behind a large one. Through a proxy, each pull of a
-//! backlog therefore gets its own connection, and a long poll on the shared connection requests
-//! one message. Brokers ignore a request's byte limit.
-//!
-//! Without a proxy, no message arrives on the connection of commits and locks. Pipelined pulls use
-//! the bulk connection, as do the other pulls of backlogs on a slow link or with large messages.
-//! All other pulls use the live connection.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -26,7 +18,8 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::Sender;
 use keylane_source::{EndOffset, Position, QueueId};
 
-use super::budget::{Permit, RESPONSE_BYTES, Received, Transfer};
+use super::budget::{Permit, Received, Transfer};
+use super::connection::{Demand, PROXY_UNSENT_MAX};
 use super::decode::{Decoder, Found, Gaps, Pulled, reset_to};
 use super::first_offsets::FirstOffsets;
 use super::reader::PullPlan;
@@ -78,14 +71,14 @@ impl Member {
         // On a slow link, a first pull only finds the queue's end. A queue with a few live messages
         // then need not wait until each lagging queue has had a full response.
         let finds_end = is_slow && plan.is_first;
-        let connection = match is_proxy {
-            true => self.proxy_connection(queue, plan, &address),
-            false if plan.window.is_some() => Connection::Bulk,
-            false if is_slow && !finds_end => Connection::Bulk,
-            // If the link narrowed, several of these would delay live messages for a long time.
-            false if permit.is_some() && plan.last_bytes > 2 * RESPONSE_BYTES => Connection::Bulk,
-            false => Connection::Live,
+        let demand = Demand {
+            is_pipelined: plan.window.is_some(),
+            may_return_backlog: plan.may_return_backlog
+                || (is_proxy && self.checks_backlog(queue, plan, &address)),
+            is_slow: is_slow && !finds_end,
+            last_bytes: if permit.is_some() { plan.last_bytes } else { 0 },
         };
+        let connection = if is_proxy { demand.through_proxy() } else { demand.direct() };
         let messages_max = match plan.window.and_then(|pull| pull.messages_max) {
             _ if plan.is_check || finds_end || (is_proxy && connection == Connection::Shared) => 1,
             window_max => self.config.pull_messages.min(window_max.unwrap_or(usize::MAX)),
@@ -105,8 +98,7 @@ impl Member {
             group: self.config.group.clone(),
             messages_max: self.fetcher.limits.messages.clamp(1, messages_max),
             bytes_max,
-            // Through a proxy, a long poll would fetch only the first of several messages.
-            heavy_bytes: if is_proxy { 0 } else { HEAVY_BYTES },
+            is_proxy,
             connection,
             permit,
             transfer: OnceLock::new(),
@@ -145,17 +137,13 @@ impl Member {
         }
     }
 
-    fn proxy_connection(&self, queue: QueueId, plan: PullPlan, address: &str) -> Connection {
-        // A reset check of a queue with a backlog returns a whole message, which may be large.
-        let checks_backlog = plan.is_check
+    /// Returns whether the pull is a reset check that returns a message, which may be large, and
+    /// the proxy has room for its connection.
+    fn checks_backlog(&self, queue: QueueId, plan: PullPlan, address: &str) -> bool {
+        plan.is_check
             && self.queues.get(&queue).is_some_and(|known| known.has_backlog())
             && self.client.exclusive_requests(address)
-                < PROXY_CHECKS_MAX + self.fetcher.backlog_pulls;
-        if plan.may_return_backlog || checks_backlog {
-            Connection::Exclusive
-        } else {
-            Connection::Shared
-        }
+                < PROXY_CHECKS_MAX + self.fetcher.backlog_pulls
     }
 }
 
@@ -173,8 +161,7 @@ struct Exchange {
     messages_max: usize,
     /// The most bytes to decompress at a time.
     bytes_max: usize,
-    /// The size from which a response with several messages shows heavy traffic.
-    heavy_bytes: usize,
+    is_proxy: bool,
     /// The connection for the pull itself. Filter and access checks use the shared connection.
     connection: Connection,
     permit: Option<Permit>,
@@ -274,6 +261,8 @@ impl Exchange {
                     sent,
                     ended: Instant::now(),
                     transfer_time: frame.transfer_time,
+                    lacks_connections: this.is_proxy
+                        && this.client.lacks_connections(&this.address),
                 }),
                 Err(_) => Transfer::Failed,
             });
@@ -309,7 +298,13 @@ impl Exchange {
             result =
                 result.map(|pulled| self.decoder.as_page(pulled, self.plan.from, self.plan.gaps));
         } else if let Ok(Pulled::Found(found)) = &mut result {
-            found.is_heavy = found.messages.len() > 1 && found.response_bytes >= self.heavy_bytes;
+            let has_several = found.messages.len() > 1;
+            found.is_heavy = if self.is_proxy {
+                // A long poll would fetch only the first of several messages.
+                has_several || found.response_bytes > PROXY_UNSENT_MAX
+            } else {
+                has_several && found.response_bytes >= HEAVY_BYTES
+            };
         }
         let transfer = self.transfer.get().copied().unwrap_or(Transfer::None);
         let spent = self.permit.map(|permit| (permit, transfer));

@@ -409,6 +409,11 @@ impl Reader {
         self.is_heavy || self.has_more()
     }
 
+    /// Makes the next pull one of a backlog, and no long poll.
+    pub(crate) fn expect_heavy_traffic(&mut self) {
+        self.is_heavy = true;
+    }
+
     pub(crate) fn line(&self) -> Line {
         match self.end {
             EndOffset::At(end) if self.next.distance_to(end) > LIVE_LAG_MAX => Line::Lagging,

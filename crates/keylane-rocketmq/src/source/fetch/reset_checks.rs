@@ -57,7 +57,14 @@ impl Member {
         let Some(known) = self.queues.get_mut(&queue) else { return };
         let has_crossed_commit =
             self.offsets.is_committing(queue) || known.advanced_at >= Some(sent);
-        let is_expected = stored.is_ok_and(|it| it == known.committed || has_crossed_commit);
+        let is_expected = match stored {
+            Ok(stored) => stored == known.committed || has_crossed_commit,
+            // A congested proxy discards responses, and a pull would add to the congestion.
+            Err(_) => {
+                let address = self.group.master_of(queue);
+                address.is_some_and(|address| self.client.are_polls_congested(address, now))
+            }
+        };
         if known.end_check(plan.generation).is_some() && !is_expected && !self.closing {
             self.send_pull(queue, plan, None, now);
         }

@@ -134,16 +134,16 @@ fn no_single_failure_of_a_handovers_request_repeats_a_message() {
 }
 
 #[test]
-fn a_source_has_one_connection_to_a_broker_and_follows_its_master() {
+fn the_state_topic_shares_a_sources_connections_and_follows_its_master() {
     let rig = Rig::new();
     let member = rig.group.start(&rig.config.clone().route_every(Duration::from_millis(100)));
     rig.catch_up();
     for _ in 0..2 {
         let connections = || rig.cluster.open_connections("a");
-        until_so("it has one connection", || connections().len() == 1);
+        until_so("it has a main and a live connection", || connections().len() == 2);
         let old = connections();
         rig.cluster.switches_master("a");
-        until_so("it has left the old master", || !connections().contains(&old[0]));
+        until_so("it has left the old master", || connections().iter().all(|id| !old.contains(id)));
         rig.catch_up();
     }
     stop(member);

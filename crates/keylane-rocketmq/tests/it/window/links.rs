@@ -72,6 +72,27 @@ fn a_message_that_takes_longer_than_the_timeout_arrives() {
 }
 
 #[test]
+fn a_burst_of_large_messages_passes_a_narrow_link_once_and_keeps_its_locks() {
+    let cluster = backlog(Topology::Direct, 16, sized(0, 0));
+    // The long polls' responses take 3.2 s together, which exceeds the timeout.
+    cluster.state().bandwidth = Some(2_500_000);
+    let config = config(&cluster).call_timeout(Duration::from_millis(1_500));
+    let config = config.hold(Duration::from_secs(60)).check_every(Duration::from_millis(900));
+    let mut member = reading(config, &queues(16));
+    member.until_so("all wait", |_| (0..16).all(|index| cluster.holds_pull("a", index)));
+    on_broker(&cluster, |broker| {
+        for log in broker.topics.get_mut("t").unwrap() {
+            log.messages.extend(sized(500_000, 1).map(Some));
+        }
+    });
+    member.read(1);
+    member.source.locks().unwrap().acquire(&queues(16), LockTag(1));
+    read_without_errors(&mut member, 15);
+    let pulled = on_broker(&cluster, |broker| broker.pulled_bytes);
+    assert!(pulled < 17 * 500_000, "{pulled} bytes");
+}
+
+#[test]
 fn a_batch_for_each_idle_queue_passes_the_proxy() {
     let cluster = backlog(Topology::Proxied, 24, sized(0, 0));
     cluster.state().bandwidth = Some(10_000_000);
