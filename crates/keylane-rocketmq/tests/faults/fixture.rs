@@ -133,6 +133,7 @@ impl Fixture for Brokers {
             });
         if setup == Setup::DeadLetters {
             let sink = RocketMqDeadLetters::new([name_server], GROUP).unwrap();
+            builder = builder.circuit_breaker(None).dead_letter_budget(None);
             builder = builder.dead_letters(sink).failure(FailurePolicy::default().attempts_max(1));
         }
         let listener = listen::each(move |message: &Message, context| {

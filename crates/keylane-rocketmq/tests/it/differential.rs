@@ -189,11 +189,9 @@ fn past_the_end(pair: &Pair, stored: u64) -> [Observed; 2] {
 }
 
 #[test]
-fn an_offset_just_past_the_end_resumes_at_the_end() {
+fn only_keylane_replays_from_an_offset_just_past_the_end() {
     let Some(pair) = Pair::shared() else { return };
-    // A proxy does not report when the broker started.
-    let first = if is_before_5() || is_behind_a_proxy() { 0 } else { 200 };
-    assert_eq!(past_the_end(&pair, 201), [expect(200..205, 205), expect(first..205, 205)]);
+    assert_eq!(past_the_end(&pair, 201), [expect(200..205, 205), expect(0..205, 205)]);
 }
 
 #[test]

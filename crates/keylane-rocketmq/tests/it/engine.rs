@@ -86,11 +86,6 @@ impl Stage {
             .retries(false)
     }
 
-    /// Starts a key-sharded member whose listener takes `work` per message.
-    fn member(&self, recorder: &Recorder, work: Duration) -> Consumer {
-        start(RocketMqSource::new(self.config()).unwrap(), recorder, Mode::KeySharded, work)
-    }
-
     fn committed(&self) -> Vec<Option<u64>> {
         let committed = |queue: &QueueId| self.client.committed(&self.group, *queue);
         let value = |queue| committed(queue).ok().flatten().map(Watermark::get);
@@ -152,13 +147,21 @@ fn builder(
 struct Filler<'a> {
     stage: &'a Stage,
     keys: u64,
+    /// Sets a message's key.
+    set_key: fn(Outgoing, String) -> Outgoing,
     ends: Vec<u64>,
     sent: u64,
 }
 
 impl<'a> Filler<'a> {
     fn new(stage: &'a Stage, keys: u64) -> Self {
-        Self { stage, keys, ends: vec![0; stage.queues.len()], sent: 0 }
+        let ends = vec![0; stage.queues.len()];
+        Self { stage, keys, set_key: Outgoing::sharding_key, ends, sent: 0 }
+    }
+
+    /// Sets only `KEYS`, as with Java's queue selector.
+    fn without_sharding_keys(self) -> Self {
+        Self { set_key: Outgoing::key, ..self }
     }
 
     /// Sends at least this many more messages.
@@ -189,7 +192,7 @@ impl<'a> Filler<'a> {
             let key = |n: u64| index + queues * ((self.sent + n) * 7_919 % keys_of_queue);
             let batch: Vec<Outgoing> = (0..BATCH)
                 .map(|n| {
-                    Outgoing::new(format!("{:040}", n)).sharding_key(format!("key-{}", key(n)))
+                    (self.set_key)(Outgoing::new(format!("{n:040}")), format!("key-{}", key(n)))
                 })
                 .collect();
             self.put(usize::try_from(index).unwrap(), &batch);

@@ -114,18 +114,10 @@ fn keylane(
             false => OrderlyStatus::Success,
         }
     });
-    // A circuit breaker and a budget both delay dead letters, so use them if the guide does.
-    let guide = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/rocketmq/from-java.md");
-    let guide = std::fs::read_to_string(guide).unwrap();
-    let recipe = guide.lines().find(|line| line.starts_with("| `maxReconsumeTimes`")).unwrap();
-    let mut builder = Consumer::builder(RocketMqSource::new(config).unwrap());
-    if recipe.contains("circuit_breaker") {
-        builder = builder.circuit_breaker(keylane::CircuitBreaker::default());
-    }
-    if recipe.contains("dead_letter_budget") {
-        builder = builder.dead_letter_budget(keylane::DeadLetterBudget::default());
-    }
-    builder
+    // Java has neither a circuit breaker nor a budget, and both delay dead letters.
+    Consumer::builder(RocketMqSource::new(config).unwrap())
+        .circuit_breaker(None)
+        .dead_letter_budget(None)
         .shards(20)
         .batch_max(1)
         .start_from(options.start)

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use flate2::read::GzDecoder;
 use keylane::{Exhausted, FailurePolicy, Mode, OrderlyStatus, Outcome, listen};
-use keylane_rocketmq::{Config, Outgoing, RocketMqDeadLetters, RocketMqSource};
+use keylane_rocketmq::{Config, KeyFrom, Outgoing, RocketMqDeadLetters, RocketMqSource};
 use keylane_source::{Message, Offset, SeekTo, Source};
 use keylane_testkit::guarantee::{self, Scope};
 use keylane_testkit::recorder::RecordedSink;
@@ -88,6 +88,8 @@ fn orderly_retries_past_the_limit_end_in_the_dead_letter_topic() {
         let policy = FailurePolicy::default().attempts_max(3).then(Exhausted::DeadLetter);
         let source = RocketMqSource::new(stage.config().retries(true)).unwrap();
         let builder = builder(source, &stage.recorder, mode).batch_max(1);
+        // All queues can reach a poison message together, which looks like an outage.
+        let builder = builder.circuit_breaker(None).dead_letter_budget(None);
         let consumer = builder.failure(policy).dead_letters(sink).start(listener).unwrap();
         stage.until_committed(&[100; 4]);
         assert_eq!(dead(&stage, poison.len()), poison);
@@ -133,7 +135,7 @@ fn three_hundred_thousand_flights_by_tail_number() {
         let queue = ["EWR", "JFK", "LGA"].iter().position(|origin| *origin == &row[1]).unwrap();
         let body = row.iter().collect::<Vec<_>>().join(",");
         // An empty tail number leaves the message without a key.
-        queues[queue].push(Outgoing::new(body).sharding_key(&row[2]));
+        queues[queue].push(Outgoing::new(body).key(&row[2]));
     }
     let ends = queues.each_ref().map(|messages| messages.len() as u64);
     assert_eq!(ends.iter().sum::<u64>(), FLIGHTS as u64);
@@ -143,7 +145,8 @@ fn three_hundred_thousand_flights_by_tail_number() {
             stage.client.send_batch(*queue, batch).unwrap();
         }
     }
-    let consumer = stage.member(&stage.recorder, Duration::ZERO);
+    let source = RocketMqSource::new(stage.config().key(KeyFrom::Keys)).unwrap();
+    let consumer = super::start(source, &stage.recorder, Mode::KeySharded, Duration::ZERO);
     until("every flight is handled", || {
         let done = consumer.metrics().succeeded;
         if done == FLIGHTS as u64 { Ok(()) } else { Err(done.to_string()) }

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use keylane::{Consumer, OrderlyStatus, listen};
-use keylane_rocketmq::{Client, KeyFrom, RocketMqSource, Route};
+use keylane_rocketmq::{Client, RocketMqSource, Route};
 use keylane_source::QueueId;
 use keylane_testkit::guarantee::{self, Scope};
 use keylane_testkit::recorder::Recorded;
@@ -80,7 +80,7 @@ impl<'a> Group<'a> {
 
     /// Starts the migration guide's program.
     fn join(&self, id: &'static str) -> Consumer {
-        let config = self.stage.config().key(KeyFrom::ShardingKeyOrQueue).client_id(id);
+        let config = self.stage.config().client_id(id);
         let config = config.retries(true).rebalance_every(Duration::from_secs(600));
         let recorder = self.stage.recorder.another_member();
         let source = Recorded::new(RocketMqSource::new(config).unwrap(), &recorder);
@@ -141,7 +141,8 @@ fn assert_prompt(cause: &str, start: Instant) {
 #[test]
 fn busy_queues() {
     let Some(stage) = Stage::shared("busy_queues", QUEUES, Scope::key()) else { return };
-    let (group, mut filler) = (Group::new(&stage), Filler::new(&stage, 400));
+    let group = Group::new(&stage);
+    let mut filler = Filler::new(&stage, 400).without_sharding_keys();
     let first = group.join("m1");
     until_reading(&first, 8);
     let handled = || stage.recorder.verdict_so_far().delivered;
@@ -156,7 +157,8 @@ fn busy_queues() {
 #[test]
 fn idle_queues() {
     let Some(stage) = Stage::shared("idle_queues", QUEUES, Scope::key()) else { return };
-    let (group, mut filler) = (Group::new(&stage), Filler::new(&stage, 400));
+    let group = Group::new(&stage);
+    let mut filler = Filler::new(&stage, 400).without_sharding_keys();
     let first = group.join("m1");
     filler.send(1);
     stage.until_committed(&filler.ends);

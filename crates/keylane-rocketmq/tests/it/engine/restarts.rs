@@ -49,8 +49,8 @@ fn a_topic_that_is_created_after_the_start_loses_nothing_with_latest() {
 }
 
 #[test]
-fn a_stored_offset_one_past_the_end_replays_only_where_documented() {
-    let test = "a_stored_offset_one_past_the_end_replays_only_where_documented";
+fn a_stored_offset_one_past_the_end_replays_without_a_restart() {
+    let test = "a_stored_offset_one_past_the_end_replays_without_a_restart";
     let Some(real) = real(test, 1) else { return };
     let queue = real.route.readable()[0];
     real.send(queue, &vec![Outgoing::new("x"); 200]);
@@ -64,8 +64,7 @@ fn a_stored_offset_one_past_the_end_replays_only_where_documented() {
         Ok(committed) if committed == Watermark::new(200) => Ok(()),
         other => Err(format!("{other:?}")),
     });
-    let has_evidence = !real::is_before_5() && !real::is_behind_a_proxy();
-    assert_eq!(member.metrics().succeeded, if has_evidence { 0 } else { 200 });
+    assert_eq!(member.metrics().succeeded, 200);
     member.stop(STOP).unwrap();
 }
 
