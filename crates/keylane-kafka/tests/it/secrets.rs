@@ -10,8 +10,9 @@ const SECRET: &str = "hunter2";
 fn a_rejected_property_is_named_without_its_value() {
     let cluster = Cluster::new(1);
     for name in ["sasl.jaas.config", "sasl.pasword", "sasl.oauthbearer.grant.type", "token.ms"] {
-        let source = cluster.source().set(name, SECRET);
-        let producer = KafkaProducer::builder(cluster.servers()).set(name, SECRET);
+        let source = cluster.source().set("security.protocol", "plaintext").set(name, SECRET);
+        let producer = KafkaProducer::builder(cluster.servers());
+        let producer = producer.set("security.protocol", "plaintext").set(name, SECRET);
         let with_outputs = cluster.source().outputs(producer.clone(), "id");
         let texts = [
             format!("{source:?}"),

@@ -57,7 +57,12 @@ impl TopicId {
 
     /// Returns whether both ids name their cluster, and it is the same.
     pub(super) fn shares_cluster_with(&self, other: &Self) -> bool {
-        matches!((self, other), (Self::Qualified { cluster: own, .. }, Self::Qualified { cluster, .. }) if own == cluster)
+        match (self, other) {
+            (Self::Qualified { cluster: own, .. }, Self::Qualified { cluster, .. }) => {
+                own == cluster
+            }
+            _ => false,
+        }
     }
 }
 

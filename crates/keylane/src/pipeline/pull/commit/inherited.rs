@@ -201,7 +201,8 @@ impl Inherited {
     }
 
     /// Returns the offset at which the inherited list of keys ends, if the list was written under a
-    /// [former order](Config::former_order). Such a list is replaced only once the epoch has read that far.
+    /// [former order](Config::former_order). Such a list is replaced only once the epoch has read
+    /// that far.
     pub(crate) fn former_frontier(&self, config: &Config) -> Option<u64> {
         let keys = self.list.by_key()?;
         config.former_order(keys.routing).map(|_| keys.frontier)
