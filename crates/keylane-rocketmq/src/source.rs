@@ -43,7 +43,7 @@ use group::Group;
 use group::assignment::Assignment;
 use group::outsiders::Outsiders;
 use group::rosters::Rosters;
-use group::subscriptions::Subscriptions;
+use group::subscriptions::{Subscriptions, subscription_mark};
 use handover::Handover;
 pub use handover::withdraw;
 use inbox::{Incoming, RequestHandler, Waker};
@@ -147,11 +147,11 @@ impl RocketMqSource {
         let client = Client::open(name_servers, access, timeout, Arc::new(handler))?;
         let mark = config.state_topic.as_ref().map(|it| handover::member_mark(&it.name));
         let mark = mark.unwrap_or_default();
-        let unique_id = unique_client_id() + &mark;
+        let unique_id = unique_client_id() + &subscription_mark(&config) + &mark;
         let own_id = config.client_id.clone().map(|id| id + &mark);
         let client_id = own_id.clone().unwrap_or_else(|| unique_id.clone());
         let started_ms = now_ms();
-        let subscriptions = Subscriptions::new(&config, started_ms);
+        let subscriptions = Subscriptions::new(&config, client_id.clone(), started_ms);
         // Bypass the waker, which coalesces wake-ups until the next poll. A close does not poll.
         let wake = outbox.clone();
         let holds = UnlockHolds::new(move || drop(wake.send(Incoming::Woken)));

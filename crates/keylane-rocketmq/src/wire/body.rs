@@ -152,6 +152,9 @@ pub(crate) struct Connections {
 pub(crate) struct Connection {
     #[serde(default)]
     pub(crate) client_id: String,
+    /// Distinguishes the processes that use one client id in turn.
+    #[serde(default)]
+    pub(crate) client_addr: String,
 }
 
 #[derive(Debug, Deserialize)]

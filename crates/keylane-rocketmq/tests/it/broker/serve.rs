@@ -296,8 +296,9 @@ impl Broker {
     fn list_subscriptions(&self, request: &Frame) -> Frame {
         let group = &request.fields["consumerGroup"];
         let Some(table) = self.subscriptions.get(group) else { return Frame::answer(206) };
-        let members = self.members.get(group).into_iter().flat_map(BTreeMap::values);
-        let members: Vec<Value> = members.map(|id| json!({"clientId": id})).collect();
+        let members = self.members.get(group).into_iter().flatten();
+        let describe = |(connection, id): (&u64, &String)| json!({"clientId": id, "clientAddr": format!("127.0.0.1:{connection}")});
+        let members: Vec<Value> = members.map(describe).collect();
         let body = json!({"subscriptionTable": table, "connectionSet": members});
         Frame::answer(0).with_body(body.to_string())
     }

@@ -33,22 +33,29 @@ impl Deploy {
         Self { server: server.into(), group: group.into(), client, queues, sent, handled }
     }
 
+    fn source(&self, filter: &str) -> RocketMqSource {
+        let config = Config::new([&self.server], &self.group).retries(false);
+        RocketMqSource::new(config.subscribe(self.queues[0].topic(), filter)).unwrap()
+    }
+
     /// Starts a member, and waits until it reads this many queues.
     fn member(&self, filter: &str, queues: usize) -> Consumer {
-        let config = Config::new([&self.server], &self.group).retries(false);
-        let source = RocketMqSource::new(config.subscribe(self.queues[0].topic(), filter)).unwrap();
+        let member = self.start(self.source(filter));
+        until("it reads its queues", || {
+            let reading = member.metrics().queues.iter().filter(|q| q.epoch.is_some()).count();
+            if reading == queues { Ok(()) } else { Err(reading.to_string()) }
+        });
+        member
+    }
+
+    fn start(&self, source: RocketMqSource) -> Consumer {
         let handled = Arc::clone(&self.handled);
         let listener = listen::each(move |message, _| {
             handled.lock().unwrap().push(str::from_utf8(message.payload().unwrap())?.to_owned());
             Ok(Outcome::Done)
         });
         let builder = Consumer::builder(source).shards(2).start_from(StartFrom::Earliest);
-        let member = builder.commit_interval(Duration::from_millis(20)).start(listener).unwrap();
-        until("it reads its queues", || {
-            let reading = member.metrics().queues.iter().filter(|q| q.epoch.is_some()).count();
-            if reading == queues { Ok(()) } else { Err(reading.to_string()) }
-        });
-        member
+        builder.commit_interval(Duration::from_millis(20)).start(listener).unwrap()
     }
 
     /// Sends 50 messages of each tag to each queue.
@@ -127,6 +134,22 @@ fn withdraw_a_canary(deploy: &Deploy) {
     deploy.until_committed(50);
 }
 
+/// The departing member's filter has the highest version throughout, as that of Java's client does.
+fn outlast_a_newer_filter(deploy: &Deploy) {
+    let sources = [deploy.source("paid"), deploy.source("paid")];
+    // A filter's version is the time of its source's creation, in milliseconds.
+    std::thread::sleep(Duration::from_millis(2));
+    let departing = deploy.member("*", 4);
+    let staying = sources.map(|source| deploy.start(source));
+    for member in &staying {
+        mismatch(member);
+    }
+    departing.stop(STOP).unwrap();
+    deploy.send(&["paid"]);
+    deploy.until_handled(200);
+    deploy.until_committed(50);
+}
+
 fn in_process(scenario: fn(&Deploy)) {
     let cluster = cluster(QUEUES as usize);
     scenario(&Deploy::new(&cluster.name_server, "g", "t"));
@@ -145,6 +168,11 @@ fn a_narrowed_filter_pauses_nothing() {
 #[test]
 fn a_withdrawn_canary_ends_the_pause() {
     in_process(withdraw_a_canary);
+}
+
+#[test]
+fn members_whose_filter_was_never_registered_resume_when_the_other_member_leaves() {
+    in_process(outlast_a_newer_filter);
 }
 
 #[test]
