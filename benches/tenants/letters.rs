@@ -5,7 +5,7 @@ use std::time::{Instant, UNIX_EPOCH};
 
 use keylane::{DeadLetterSink, Effect, Outcome, Rule, Subject, Until, listen};
 use keylane_log::{Log, LogDeadLetters, Record};
-use keylane_rocketmq::{Client, Config, Outgoing, RocketMqDeadLetters, RocketMqSource};
+use keylane_rocketmq::{Client, Config, Outgoing, RocketMqSource};
 use keylane_source::Source;
 
 use crate::runner::{MS, finish};
@@ -61,7 +61,7 @@ fn rocketmq(server: &str) {
         let config = Config::new([server], group).subscribe(topic, "*").retries(false);
         RocketMqSource::new(config).expect("a source")
     };
-    let sink = RocketMqDeadLetters::new([server], &name).expect("a sink");
+    let sink = Config::new([server], &name).dead_letters().expect("a sink");
     dead_letter("RocketMQ", source(&name, &name), sink);
     check_order(source(&format!("{name}-check"), &format!("%DLQ%{name}")));
 }

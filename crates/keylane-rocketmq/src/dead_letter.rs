@@ -81,25 +81,14 @@ impl Config {
 }
 
 impl RocketMqDeadLetters {
-    /// Creates a sink for the dead letters of this group, without credentials and TLS. It connects
-    /// when the first letter is sent.
+    /// Creates a sink for the dead letters of this group, where no [`Config`] is at hand. It
+    /// connects when the first letter is sent. Requires SUB on the group, and for batches PUB on
+    /// the dead-letter topic.
     ///
     /// # Errors
     ///
-    /// There is no name server, one is not `host:port`, or the group name is invalid.
-    pub fn new<S: Into<String>>(
-        name_servers: impl IntoIterator<Item = S>,
-        group: impl Into<String>,
-    ) -> Result<Self, Error> {
-        Self::with_access(name_servers, group, Access::new())
-    }
-
-    /// Like [`new`](Self::new), with credentials or TLS. Requires SUB on the group, and for
-    /// batches PUB on the dead-letter topic.
-    ///
-    /// # Errors
-    ///
-    /// Fails like [`new`](Self::new), or if the keys or certificates cannot be used.
+    /// There is no name server, one is not `host:port`, the group name is invalid, or the keys or
+    /// certificates cannot be used.
     pub fn with_access<S: Into<String>>(
         name_servers: impl IntoIterator<Item = S>,
         group: impl Into<String>,

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use keylane_kafka::{ClientProperties, KafkaDeadLetters, KafkaProducer, KafkaTopics};
-use keylane_rocketmq::{Client, RocketMqDeadLetters, RocketMqTopics};
+use keylane_rocketmq::{Client, Config, RocketMqTopics};
 use keylane_source::{Message, Offset, QueueId, TopicClient};
 use keylane_testkit::wait;
 use rdkafka::ClientConfig;
@@ -151,7 +151,7 @@ fn rocketmq_analyze_list_and_redrive_commit_nothing() {
         topic: topic.clone(),
         dead: format!("%DLQ%{topic}"),
         client: &|| Box::new(RocketMqTopics::new(client.clone())),
-        sink: &|| Box::new(RocketMqDeadLetters::new([&servers], &topic).unwrap()),
+        sink: &|| Box::new(Config::new([&servers], &topic).dead_letters().unwrap()),
     }
     .run();
     // RocketMQ 4 reports offset 0 for a group without a commit.

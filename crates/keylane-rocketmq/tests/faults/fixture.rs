@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keylane::{Consumer, Event, FailurePolicy, Outcome, StartFrom, listen};
-use keylane_rocketmq::{Config, RocketMqDeadLetters, RocketMqSource};
+use keylane_rocketmq::{Config, RocketMqSource};
 use keylane_source::{Message, QueueId, SeekTo};
 use keylane_testkit::faults::{
     Diagnosis, Fault, Fixture, HealthSample, Hook, Ledger, Member, Proxy, Target,
@@ -132,7 +132,7 @@ impl Fixture for Brokers {
                 _ => StartFrom::Earliest,
             });
         if setup == Setup::DeadLetters {
-            let sink = RocketMqDeadLetters::new([name_server], GROUP).unwrap();
+            let sink = Config::new([name_server], GROUP).dead_letters().unwrap();
             builder = builder.circuit_breaker(None).dead_letter_budget(None);
             builder = builder.dead_letters(sink).failure(FailurePolicy::default().attempts_max(1));
         }

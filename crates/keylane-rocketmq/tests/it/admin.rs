@@ -1,6 +1,6 @@
 //! Tests the broker settings and status requests that operators use.
 
-use keylane_rocketmq::{Client, Config, RocketMqDeadLetters};
+use keylane_rocketmq::{Client, Config};
 use keylane_source::{
     Ack, DeadLetter, DeadLetterReason, DeadLetterSink, Message, Offset, Source, SourceEvent,
 };
@@ -39,7 +39,7 @@ fn a_disabled_group_is_not_reported_as_a_missing_permission() {
 fn a_dead_letter_without_retry_queues_names_the_setting() {
     let cluster = cluster(1);
     cluster.topic("a", "%RETRY%g", 0);
-    let mut sink = RocketMqDeadLetters::new([cluster.name_server.clone()], "g").unwrap();
+    let mut sink = Config::new([cluster.name_server.clone()], "g").dead_letters().unwrap();
     let message = Message::new(queue("a", 0), Offset::ZERO).with_payload("x");
     let (sender, receiver) = std::sync::mpsc::channel();
     let letter = DeadLetter::new(message, 1, DeadLetterReason::Listener("no".into()));

@@ -2,7 +2,7 @@
 
 use std::sync::mpsc;
 
-use keylane_rocketmq::{Client, Durability, Outgoing, RocketMqDeadLetters};
+use keylane_rocketmq::{Client, Config, Durability, Outgoing, RocketMqDeadLetters};
 use keylane_source::{
     Ack, DeadLetter, DeadLetterReason, DeadLetterSink, Headers, Message, Offset, SourceError,
 };
@@ -95,7 +95,7 @@ fn a_dead_letter_goes_where_java_puts_it() {
     let cluster = Cluster::start(&["a", "b"]);
     cluster.topic("a", "t", 1);
     cluster.topic("b", "t", 1);
-    let mut sink = RocketMqDeadLetters::new([cluster.name_server.clone()], "g").unwrap();
+    let mut sink = Config::new([cluster.name_server.clone()], "g").dead_letters().unwrap();
     store(&mut sink).unwrap();
     assert_eq!((dead_letters(&cluster, "a"), dead_letters(&cluster, "b")), (1, 0));
     let state = cluster.state();
@@ -123,7 +123,7 @@ fn a_dead_letter_is_acknowledged_only_when_it_is_stored() {
         cluster.topic(broker, "%RETRY%g", 1);
         cluster.fault(broker, 310, 1, What::Refuse(14));
     }
-    let mut sink = RocketMqDeadLetters::new([cluster.name_server.clone()], "g").unwrap();
+    let mut sink = Config::new([cluster.name_server.clone()], "g").dead_letters().unwrap();
     let error = store(&mut sink).unwrap_err();
     assert!(error.is_retryable());
     assert!(error.to_string().starts_with("store dead letter t@a/0 at 4: "), "{error}");
@@ -136,7 +136,7 @@ fn a_dead_letter_is_acknowledged_only_when_it_is_stored() {
 
 /// Sends letters while the sink is busy with an earlier one, and returns whether each was stored.
 fn store_backlog(cluster: &Cluster, letters: Vec<DeadLetter>) -> Vec<bool> {
-    let mut sink = RocketMqDeadLetters::new([cluster.name_server.clone()], "g").unwrap();
+    let mut sink = Config::new([cluster.name_server.clone()], "g").dead_letters().unwrap();
     let ((busy, is_busy), (release, released)) = (mpsc::channel(), mpsc::channel());
     let hold = move |_| {
         busy.send(()).unwrap();
@@ -190,7 +190,7 @@ fn the_dead_letters_of_a_refused_batch_are_stored_one_by_one() {
 fn a_dead_letter_without_a_body_says_so_as_brokers_take_none() {
     let cluster = Cluster::start(&["a"]);
     cluster.topic("a", "t", 1);
-    let mut sink = RocketMqDeadLetters::new([cluster.name_server.clone()], "g").unwrap();
+    let mut sink = Config::new([cluster.name_server.clone()], "g").dead_letters().unwrap();
     store_letter(&mut sink, letter("")).unwrap();
     let state = cluster.state();
     let dead = state.brokers["a"].topics["%DLQ%g"][0].get(0).unwrap();

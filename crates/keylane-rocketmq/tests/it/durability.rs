@@ -3,7 +3,7 @@
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use keylane_rocketmq::{Access, Client, Outgoing, RocketMqDeadLetters};
+use keylane_rocketmq::{Access, Client, Config, Outgoing, RocketMqDeadLetters};
 use keylane_source::{
     Ack, DeadLetter, DeadLetterReason, DeadLetterSink, Message, Offset, QueueId, SourceError,
 };
@@ -75,7 +75,7 @@ fn a_send_that_is_not_durable_fails() {
 #[test]
 fn letters_that_are_not_durable_fail_without_piling_up() {
     let cluster = cluster(1);
-    let mut sink = RocketMqDeadLetters::new([&cluster.name_server], "g").unwrap();
+    let mut sink = Config::new([&cluster.name_server], "g").dead_letters().unwrap();
     on_broker(&cluster, |a| a.send_code = 11);
     assert_letters_fail(&mut sink, queue("a", 0), Duration::from_millis(300));
     let copies = on_broker(&cluster, |a| a.topics["%DLQ%g"][0].end());
@@ -90,7 +90,7 @@ fn letters_go_to_another_broker_while_their_own_is_not_durable() {
     cluster.topic("a", "t", 1);
     cluster.topic("b", "t", 1);
     on_broker(&cluster, |a| a.send_code = 12);
-    let mut sink = RocketMqDeadLetters::new([&cluster.name_server], "g").unwrap();
+    let mut sink = Config::new([&cluster.name_server], "g").dead_letters().unwrap();
     assert!(store(&mut sink, queue("a", 0)).iter().all(Result::is_ok));
     let on_b = cluster.state().brokers["b"].topics.get("%DLQ%g").map(|logs| logs[0].end());
     assert_eq!(on_b, Some(10));

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use keylane::{Consumer, Outcome, listen};
-use keylane_rocketmq::{RocketMqDeadLetters, RocketMqSource};
+use keylane_rocketmq::{Config, RocketMqSource};
 use keylane_source::{
     Ack, DeadLetter, DeadLetterReason, DeadLetterSink, Message, Offset, QueueId, ResetCause,
     Source, SourceEvent,
@@ -269,7 +269,7 @@ fn dead_letters_follow_a_broker_that_moves() {
     let (cluster, queues) = four_queues();
     let mut member = Member::join(config(&cluster).retries(true));
     member.assigned(5);
-    let mut sink = RocketMqDeadLetters::new([cluster.name_server.clone()], "g").unwrap();
+    let mut sink = Config::new([cluster.name_server.clone()], "g").dead_letters().unwrap();
     let mut send = || {
         let (sender, receiver) = std::sync::mpsc::channel();
         let message = Message::new(queues[0], Offset::ZERO).with_payload("withdraw 5");

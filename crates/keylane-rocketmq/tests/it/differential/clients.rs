@@ -7,7 +7,7 @@ use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
 use keylane::{Consumer, Event, FailurePolicy, OrderlyStatus, StartFrom, listen};
-use keylane_rocketmq::{Allocation, Config, RocketMqDeadLetters, RocketMqSource};
+use keylane_rocketmq::{Allocation, Config, RocketMqSource};
 
 use crate::apache;
 use crate::engine::until;
@@ -122,7 +122,7 @@ fn keylane(
         .batch_max(1)
         .start_from(options.start)
         .failure(FailurePolicy::default().attempts_max(ATTEMPTS))
-        .dead_letters(RocketMqDeadLetters::new([&real.server], &real.group).unwrap())
+        .dead_letters(Config::new([&real.server], &real.group).dead_letters().unwrap())
         .observer(move |event: &Event| {
             if let Event::DeadLetterFailed { error, .. } = event {
                 *failure.lock().unwrap() = error.to_string();

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use flate2::read::GzDecoder;
 use keylane::{Exhausted, FailurePolicy, Mode, OrderlyStatus, Outcome, listen};
-use keylane_rocketmq::{Config, KeyFrom, Outgoing, RocketMqDeadLetters, RocketMqSource};
+use keylane_rocketmq::{Config, KeyFrom, Outgoing, RocketMqSource};
 use keylane_source::{Message, Offset, SeekTo, Source};
 use keylane_testkit::guarantee::{self, Scope};
 use keylane_testkit::recorder::RecordedSink;
@@ -83,7 +83,7 @@ fn orderly_retries_past_the_limit_end_in_the_dead_letter_topic() {
             call.settle(guarantee::Outcome::Done);
             OrderlyStatus::Success
         });
-        let letters = RocketMqDeadLetters::new([stage.server.clone()], stage.group.clone());
+        let letters = Config::new([stage.server.clone()], stage.group.clone()).dead_letters();
         let sink = RecordedSink::new(letters.unwrap(), &stage.recorder);
         let policy = FailurePolicy::default().attempts_max(3).then(Exhausted::DeadLetter);
         let source = RocketMqSource::new(stage.config().retries(true)).unwrap();
