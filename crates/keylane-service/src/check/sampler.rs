@@ -46,7 +46,8 @@ impl Sampler {
         self.is_new_group
     }
 
-    /// Passes about `limit` of the newest unread messages to `visit`, until the deadline.
+    /// Passes about `limit` of the newest unread messages to `visit`, until the deadline. Returns
+    /// whether all of them were read.
     ///
     /// # Errors
     ///
@@ -55,13 +56,13 @@ impl Sampler {
         &mut self,
         limit: u64,
         mut visit: impl FnMut(&Message) -> ControlFlow<()>,
-    ) -> Result<(), BoxError> {
+    ) -> Result<bool, BoxError> {
         let newest = reader::newest(&self.unread, limit);
         for ((_, unread), (_, tail)) in self.unread.iter_mut().zip(&newest) {
             unread.end = tail.start;
         }
         let deadline = self.deadline;
-        self.reader.read(&newest, &mut |message| {
+        let is_complete = self.reader.read(&newest, &mut |message| {
             visit(&message)?;
             if Instant::now() < deadline {
                 ControlFlow::Continue(())
@@ -69,7 +70,7 @@ impl Sampler {
                 ControlFlow::Break(())
             }
         })?;
-        Ok(())
+        Ok(is_complete)
     }
 }
 

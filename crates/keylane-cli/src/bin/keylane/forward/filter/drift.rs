@@ -18,6 +18,7 @@ use xxhash_rust::xxh3::xxh3_64;
 const ABSENT_MIN: u64 = 100;
 const OTHER_VALUES_MIN: u64 = 1_000;
 /// Further kinds count as one, so that a field with ever new values, such as an id, has no new kinds.
+/// With more usual kinds than this, a rename therefore goes unnoticed.
 const KINDS_MAX: usize = 32;
 /// Listing a message's names takes a full parse. After `LISTED_FIRST` messages without the field, it
 /// is done for one in `STRIDE`.
@@ -193,6 +194,20 @@ mod tests {
         drift.record_absence(&at(600), Vec::new);
         drift.record_match(&at(660));
         assert_eq!(lack_field(&drift, 661), 0);
+    }
+
+    #[test]
+    fn a_rename_is_reported_beside_at_most_32_usual_shapes() {
+        let reports = |shapes: u8| {
+            let drift = Drift::default();
+            drift.record_match(&at(1));
+            for shape in 1..=shapes {
+                drift.record_absence(&at(2), || vec![vec![shape]]);
+            }
+            drift.record_match(&at(10));
+            lack_field(&drift, 11)
+        };
+        assert_eq!([32, 33].map(reports), [1, 0]);
     }
 
     #[test]

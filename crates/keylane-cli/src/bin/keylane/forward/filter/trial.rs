@@ -38,13 +38,17 @@ impl Filter {
     /// Samples the topics, and returns the reason if the filter must be refused. If they cannot be
     /// read, it is accepted: the service reports that fault, and starts also while a broker is down.
     pub(in crate::forward) fn refusal(&self, settings: Settings) -> Option<Mismatch> {
+        self.refusal_by(settings, Instant::now() + TIME_MAX)
+    }
+
+    fn refusal_by(&self, settings: Settings, deadline: Instant) -> Option<Mismatch> {
         if self.conditions.is_empty() || self.is_rare {
             return None;
         }
         let present = self.conditions.keys().map(|_| Misses::default()).collect();
         let mut trial =
             Trial { filter: self, skipped: 0, may_pass: false, is_misspelled: false, present };
-        match trial.is_refused(settings) {
+        match trial.is_refused(settings, deadline) {
             Ok(is_refused) => is_refused.then(|| trial.describe()),
             Err(error) => {
                 log::warn!("the filter could not be tried on a sample of the messages: {error}");
@@ -80,13 +84,20 @@ impl Filter {
 }
 
 impl Trial<'_> {
-    fn is_refused(&mut self, settings: Settings) -> Result<bool, BoxError> {
-        let mut sampler = Sampler::open(settings, Instant::now() + TIME_MAX)?;
+    fn is_refused(&mut self, settings: Settings, deadline: Instant) -> Result<bool, BoxError> {
+        let mut sampler = Sampler::open(settings, deadline)?;
         for limit in [SAMPLE_MAX, SEARCH_MAX] {
-            sampler.read(limit, |message| self.add(message))?;
+            let is_complete = sampler.read(limit, |message| self.add(message))?;
             let is_untried = sampler.is_new_group() && self.skipped >= SAMPLE_MIN;
             if self.may_pass || !(is_untried || self.is_misspelled) {
                 return Ok(false);
+            }
+            if !is_complete {
+                let skipped = self.skipped;
+                return Err(format!(
+                    "the time ran out after {skipped} messages, of which none passed"
+                )
+                .into());
             }
         }
         Ok(true)
@@ -150,4 +161,34 @@ fn resemble(one: &str, other: &str) -> bool {
         && one.chars().next() == other.chars().next()
         && digits(&one) == digits(&other)
         && strsim::osa_distance(&one, &other) <= edits_max
+}
+
+#[cfg(test)]
+mod tests {
+    use keylane_log::{Log, Record};
+
+    use super::*;
+
+    #[test]
+    fn only_a_complete_sample_refuses_a_filter() {
+        let folder = tempfile::tempdir().unwrap();
+        let log = Log::open(folder.path()).unwrap();
+        log.ensure_topic("t", 1).unwrap();
+        for payload in [r#"{"type": "payed"}"#, r#"{"type": "paid"}"#] {
+            log.producer("t").unwrap().send(&Record::new().with_payload(payload)).unwrap();
+        }
+        drop(log);
+        let is_refused = |filter: &str, time: Duration| {
+            let path = folder.path().to_str().unwrap();
+            let all = [("log.folder", path), ("topic", "t"), ("group", "g"), ("filter", filter)];
+            let mut settings = all
+                .iter()
+                .fold(Settings::new(), |all, (name, value)| all.set(name, value, "the test"));
+            let filter = Filter::new(&mut settings, None).unwrap();
+            filter.refusal_by(settings, Instant::now() + time).is_some()
+        };
+        assert!(is_refused("field:typ=paid", Duration::from_secs(600)));
+        // Without time, only the first message is read, and it makes the filter look misspelled.
+        assert!(!is_refused("field:type=paid", Duration::ZERO));
+    }
 }
