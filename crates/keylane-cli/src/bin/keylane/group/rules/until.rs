@@ -14,37 +14,46 @@ use crate::group::members::Group;
 use crate::output::note;
 use crate::value;
 
+const WITHOUT_OFFSETS: &str = "use a future time such as --until +1s, which needs no offsets";
+
 /// The end offsets by partition, as far as they are known.
 type KnownEnds = BTreeMap<String, Option<u64>>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Until {
-    TimeMs(i64),
+    FutureMs(i64),
+    PastMs(i64),
     End,
 }
 
 /// Parses `--until`. A future time needs a leading `+`, because `10m` means ten minutes ago, as it
-/// does in the other options.
+/// does in the other options. Whether a time is in the future is decided here, because connecting
+/// to the group can take seconds.
 pub(super) fn parse(text: &str) -> std::result::Result<Until, &'static str> {
     let later = |duration| Timestamp::now().checked_add(value::handler_time(duration).ok()?).ok();
-    let time_ms = match text {
-        "end" | "latest" => return Ok(Until::End),
-        _ if text.starts_with('+') => later(text).map(|time| time.as_millisecond()),
-        _ => value::time_ms(text).ok(),
+    let until = match text {
+        "end" | "latest" => Some(Until::End),
+        _ if text.starts_with('+') => {
+            later(text).map(|time| Until::FutureMs(time.as_millisecond()))
+        }
+        _ => value::time_ms(text).ok().map(Until::at),
     };
-    time_ms
-        .map(Until::TimeMs)
-        .ok_or("expected now, end, +10m, +1d, an age (2h) or a time (2026-03-01T14:30Z)")
+    until.ok_or("expected now, end, +10m, +1d, an age (2h) or a time (2026-03-01T14:30Z)")
 }
 
 impl Until {
+    fn at(time_ms: i64) -> Self {
+        // `now` is one millisecond ahead of the clock.
+        match time_ms - 1 > Timestamp::now().as_millisecond() {
+            true => Self::FutureMs(time_ms),
+            false => Self::PastMs(time_ms),
+        }
+    }
+
     pub(super) fn resolve(self, group: &Group) -> Result<operator::Until> {
         match self {
-            // `now` is one millisecond ahead of the clock.
-            Self::TimeMs(time_ms) if time_ms - 1 > Timestamp::now().as_millisecond() => {
-                Ok(operator::Until::time(time_ms))
-            }
-            Self::TimeMs(time_ms) => Ok(operator::Until::ends(some_ends(group)?, time_ms - 1)),
+            Self::FutureMs(time_ms) => Ok(operator::Until::time(time_ms)),
+            Self::PastMs(time_ms) => Ok(operator::Until::ends(some_ends(group)?, time_ms - 1)),
             Self::End => {
                 let ends = all_ends(group)?;
                 let as_of_ms = latest_time(group);
@@ -83,7 +92,7 @@ fn known_ends(group: &Group, asks_broker: bool) -> KnownEnds {
 /// Returns the end offsets that are known, so that a rule can be added while part of the group is
 /// down.
 fn some_ends(group: &Group) -> Result<BTreeMap<String, u64>> {
-    let advice = "try again, or use a future time such as --until +1s, which needs no offsets";
+    let advice = format!("try again, or {WITHOUT_OFFSETS}");
     let mut ends = BTreeMap::new();
     for (queue, end) in known_ends(group, true) {
         match end {
@@ -103,8 +112,8 @@ fn some_ends(group: &Group) -> Result<BTreeMap<String, u64>> {
 /// Returns the end offset of every partition. Fails if one is unknown, because the rule would
 /// silently omit that partition.
 fn all_ends(group: &Group) -> Result<BTreeMap<String, u64>> {
-    let advice = "nothing was changed; try again, or use --until now";
-    group.require_all(advice)?;
+    let advice = format!("nothing was changed; try again, or {WITHOUT_OFFSETS}");
+    group.require_all(&advice)?;
     let unknown = |what| Failure::Check(format!("the end of {what} is not known; {advice}"));
     if let Some(member) = group.members.iter().find(|it| !it.status.health.ready) {
         return Err(unknown(format!("the partitions of {}", member.address)));
@@ -112,7 +121,7 @@ fn all_ends(group: &Group) -> Result<BTreeMap<String, u64>> {
     let known = known_ends(group, group.shared.is_some());
     let owned: BTreeSet<_> = known.keys().filter_map(|queue| split_queue(queue)).collect();
     if let Some(what) = uncovered(&owned) {
-        let advice = "nothing was changed; name every member, or use --until now";
+        let advice = format!("nothing was changed; name every member, or {WITHOUT_OFFSETS}");
         return Err(Failure::Check(format!("none of these members owns {what}; {advice}")));
     }
     let ends =
@@ -159,12 +168,20 @@ mod tests {
     }
 
     #[test]
+    fn a_time_is_future_or_past_as_of_its_parsing() {
+        for future in ["+1ms", "+1s", "9000-01-01"] {
+            assert!(matches!(parse(future), Ok(Until::FutureMs(_))), "{future}");
+        }
+        assert!(matches!(parse("now"), Ok(Until::PastMs(_))));
+    }
+
+    #[test]
     fn the_end_of_a_rule_is_unambiguous() {
-        assert_eq!(parse("1970-01-02"), Ok(Until::TimeMs(86_400_000)));
-        let Ok(Until::TimeMs(later)) = parse("+1d") else { panic!("not a time") };
+        assert_eq!(parse("1970-01-02"), Ok(Until::PastMs(86_400_000)));
+        let Ok(Until::FutureMs(later)) = parse("+1d") else { panic!("not a time") };
         assert_eq!((later - Timestamp::now().as_millisecond() + 1_800_000) / 3_600_000, 24);
         assert!(
-            matches!(parse("2h"), Ok(Until::TimeMs(it)) if it < Timestamp::now().as_millisecond())
+            matches!(parse("2h"), Ok(Until::PastMs(time_ms)) if time_ms < Timestamp::now().as_millisecond())
         );
         for ambiguous in ["150000", "+", "2026-03-01T14:30", ""] {
             assert!(parse(ambiguous).is_err(), "{ambiguous}");
