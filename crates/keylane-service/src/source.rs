@@ -218,9 +218,11 @@ fn select_system(settings: &Settings) -> Result<&'static str, Error> {
     }
 }
 
-/// A client's properties. Values may be text, numbers or booleans.
+/// A client's properties. Values may be text, numbers or booleans. The settings' deserializer
+/// recognizes the serde name, and refuses a float that has lost its spelling.
 #[cfg(any(feature = "kafka", feature = "rocketmq"))]
 #[derive(Default, serde::Deserialize)]
+#[serde(rename = "keylane::Properties")]
 struct Properties(std::collections::BTreeMap<String, serde_json::Value>);
 
 #[cfg(any(feature = "kafka", feature = "rocketmq"))]
@@ -237,5 +239,29 @@ impl Properties {
             other => vec![(name, other.to_string())],
         };
         self.0.into_iter().flat_map(entry).collect()
+    }
+}
+
+#[cfg(all(test, any(feature = "kafka", feature = "rocketmq")))]
+mod properties_tests {
+    use super::*;
+
+    fn settings(line: &str) -> Settings {
+        Settings::new().toml(&format!("[properties]\n{line}"), "app.toml").unwrap()
+    }
+
+    #[test]
+    fn a_property_is_refused_if_it_is_a_respelled_float() {
+        for line in ["'group.instance.id' = 1.10", "sasl.password = 1234.50", "a.key = 1234.0"] {
+            let error = settings(line).take::<Properties>("properties").err().unwrap().to_string();
+            assert!(error.contains("app.toml line 2") && error.contains("in quotes"), "{error}");
+            assert!(!error.contains("1234"), "{error}");
+        }
+        for (value, text) in [("50_000_000", "50000000"), ("0.5", "0.5"), ("'1.10'", "1.10")] {
+            let properties = settings(&format!("a.b = {value}")).take::<Properties>("properties");
+            assert_eq!(properties.unwrap().unwrap().flat(), [("a.b".to_owned(), text.to_owned())]);
+        }
+        let own = settings("ratio = 1.0").take::<serde_json::Value>("properties").unwrap();
+        assert_eq!(own, Some(serde_json::json!({"ratio": 1})));
     }
 }

@@ -35,7 +35,7 @@ pub(super) enum Spelling {
     Written(Arc<str>),
     /// The number is refused as text. Earlier releases read the group `2024.10` as `2024.1` and
     /// stored its offsets there, so either reading could select the wrong group.
-    Ambiguous,
+    Ambiguous { is_float: bool },
 }
 
 #[derive(Clone)]
@@ -95,7 +95,7 @@ impl Node {
                     let mut node = child(item);
                     let is_of_message = matches!(name, "key" | "tenant" | "tenants" | "values");
                     if !is_of_message && matches!(node.spelling, Spelling::Written(_)) {
-                        node.spelling = Spelling::Ambiguous;
+                        node.spelling = Spelling::Ambiguous { is_float: true };
                     }
                     (name.to_owned(), node)
                 };
@@ -106,7 +106,7 @@ impl Node {
         let spelling = match (&content, written) {
             (Content::Bare(number), Some(written)) if number != written => match item.is_float() {
                 true => Spelling::Written(written.into()),
-                false => Spelling::Ambiguous,
+                false => Spelling::Ambiguous { is_float: false },
             },
             _ => Spelling::Same,
         };

@@ -9,6 +9,8 @@ use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Unexp
 use super::node::{Content, Node, Spelling};
 
 const PER_SECOND: &str = "per_second";
+/// The serde name of a client's properties, whose values of any type become text.
+const PROPERTIES: &str = "keylane::Properties";
 
 /// A deserialization error, with the name and origin of the invalid value.
 #[derive(Debug, Default)]
@@ -127,12 +129,28 @@ impl<'a> Reader<'a> {
         match &self.0.spelling {
             Spelling::Same => visitor.visit_str(text),
             Spelling::Written(written) => visitor.visit_str(written),
-            // The error omits the value, which may be a secret.
-            Spelling::Ambiguous => Err(de::Error::custom(
-                "expected text, so put the value that you mean in quotes; without them, a number \
-                 such as 2024.10 loses its spelling, and earlier releases used 2024.1",
-            )),
+            Spelling::Ambiguous { .. } => Err(needs_quotes()),
         }
+    }
+}
+
+/// Returns the error for a number that stands for text. It omits the value, which may be a secret.
+fn needs_quotes() -> Invalid {
+    de::Error::custom(
+        "expected text, so put the value that you mean in quotes; without them, a number such as \
+         2024.10 loses its spelling, and earlier releases used 2024.1",
+    )
+}
+
+/// Refuses a float that TOML has respelled, also in nested tables. An integer such as `50_000_000`
+/// is accepted, because many properties are counts.
+fn refuse_respelled_floats(node: &Node) -> Result<(), Invalid> {
+    match (&node.content, &node.spelling) {
+        (Content::Table(table), _) => table.iter().try_for_each(|(name, child)| {
+            refuse_respelled_floats(child).map_err(|error| error.within(name, child))
+        }),
+        (_, Spelling::Written(_) | Spelling::Ambiguous { is_float: true }) => Err(needs_quotes()),
+        (_, Spelling::Same | Spelling::Ambiguous { is_float: false }) => Ok(()),
     }
 }
 
@@ -185,9 +203,12 @@ impl<'de> Deserializer<'de> for Reader<'_> {
 
     fn deserialize_newtype_struct<V: Visitor<'de>>(
         self,
-        _name: &'static str,
+        name: &'static str,
         visitor: V,
     ) -> Result<V::Value, Invalid> {
+        if name == PROPERTIES {
+            refuse_respelled_floats(self.0)?;
+        }
         visitor.visit_newtype_struct(self)
     }
 
