@@ -17,7 +17,7 @@
 //! #[tokio::main]
 //! async fn main() -> anyhow::Result<()> {
 //!     // Without a logger that shows warnings, the service is silent.
-//!     env_logger::init();
+//!     env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
 //!     Service::from_env("HOOKS")? // HOOKS_TOPIC, HOOKS_GROUP, HOOKS_CONFIG, …
 //!         .json::<Hook>()
 //!         .key_field("/endpoint")
