@@ -148,8 +148,9 @@ impl<S: Source + 'static> ConsumerBuilder<S> {
     /// attempt.
     ///
     /// Change `version` whenever a message may get another result: commit metadata that lists keys
-    /// is read only under the version that wrote it. A later call of `route_by` removes this
-    /// function, and modes without routing keys ignore it.
+    /// is read only under the version that wrote it. Version 0 also reads what was written under
+    /// neither this option nor a default order, so start at 1 if the function merges keys. A later
+    /// call of `route_by` removes this function, and modes without routing keys ignore it.
     pub fn order_by(
         mut self,
         version: u32,

@@ -40,12 +40,14 @@ impl Config {
 
     /// Returns the earlier order that derived the metadata's keys, if the `routing` code shows one:
     /// the previous `order_by` function, or today's options before the source had a default order.
+    /// Version 0 of `order_by` follows the absence of that option.
     pub(crate) fn former_order(&self, routing: u64) -> Option<FormerOrder<'_>> {
         if Some(routing) == self.routing() {
             return None;
         }
         let former = self.former_order_by.iter().map(Some);
-        let mut candidates = former.chain([self.order_by.as_ref()]);
+        let is_first = matches!(self.order_by, Some((0, _))) && self.former_order_by.is_none();
+        let mut candidates = former.chain([self.order_by.as_ref()]).chain(is_first.then_some(None));
         let found = candidates.find(|order| self.routing_under(*order) == Some(routing))?;
         Some(FormerOrder { order_by: found.map(|(_, function)| function) })
     }

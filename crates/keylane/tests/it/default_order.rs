@@ -132,6 +132,10 @@ fn fail_even(script: &Script) {
 /// Finishes the topic. Returns how many odd offsets were redelivered, and whether the stored list
 /// was rejected.
 fn finish(script: &Script) -> (usize, bool) {
+    finish_with(script, |builder| builder)
+}
+
+fn finish_with(script: &Script, options: impl FnOnce(Builder) -> Builder) -> (usize, bool) {
     let events = Events::default();
     let calls = Log::default();
     let builder = Consumer::builder(script.restart()).stop_at_end(true).observer(events.clone());
@@ -141,7 +145,7 @@ fn finish(script: &Script) -> (usize, bool) {
         seen.push(message.offset().get());
         Ok(Outcome::Done)
     });
-    builder.start(listener).unwrap().wait().unwrap();
+    options(builder).start(listener).unwrap().wait().unwrap();
     assert_eq!(calls.count(|at| at % 2 == 0) as u64, MESSAGES / 2, "a message was lost");
     let is_rejected = events.count(|event| matches!(event, Event::RoutingChanged { .. })) > 0;
     (calls.count(|at| at % 2 == 1), is_rejected)
@@ -152,6 +156,16 @@ fn keys_that_were_listed_without_the_default_order_stay_readable() {
     let script = listed_by_key();
     script.set_default_order(ByPrefix(1));
     assert_eq!(finish(&script), (0, false));
+}
+
+#[test]
+fn keys_that_were_listed_without_any_order_are_read_only_by_version_0_of_order_by() {
+    for (version, expected) in [(0, (0, false)), (1, (4_000, true))] {
+        let script = listed_by_key();
+        script.set_default_order(ByPrefix(1));
+        let by_bytes = |builder: Builder| builder.order_by(version, |_, _| None);
+        assert_eq!(finish_with(&script, by_bytes), expected);
+    }
 }
 
 #[test]
