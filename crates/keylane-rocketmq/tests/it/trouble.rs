@@ -91,7 +91,7 @@ fn a_short_outage_is_seen_too() {
 #[test]
 fn a_cluster_that_was_never_reached_is_trouble_and_not_joining() {
     let gone = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    let nowhere = keylane_rocketmq::Config::new([gone.to_string()], "g").subscribe("t", "*");
+    let nowhere = Config::new([gone.to_string()], "g").subscribe("t", "*");
     let mut member = Member::join(nowhere);
     member.until_so("trouble", |member| member.status() != "joining");
     for _ in 0..20 {
