@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use keylane::{Consumer, ConsumerBuilder, Mode, Outcome, listen};
-use keylane_rocketmq::{Client, Config, Outgoing, RocketMqSource};
+use keylane_rocketmq::{Client, Config, Outgoing};
 use keylane_source::{Message, Offset, QueueId, Source, Watermark};
 use keylane_testkit::guarantee::{self, Scope};
 use keylane_testkit::recorder::{Recorded, Recorder};
