@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use keylane::{Consumer, Event, FailurePolicy, Outcome, StartFrom, listen};
+use keylane::{Consumer, Event, Outcome, StartFrom, listen};
 use keylane_kafka::{KafkaDeadLetters, KafkaProducer, KafkaSource, KafkaSourceBuilder};
 use keylane_source::{Message, Output};
 use keylane_testkit::faults::{HealthSample, Hook, Member, Proxy};
@@ -151,7 +151,7 @@ impl Options<'_> {
         }
         if let Setup::DeadLetters(_) = setup {
             let sink = KafkaDeadLetters::new(producer.build().unwrap(), &topic);
-            builder = builder.dead_letters(sink).failure(FailurePolicy::default().attempts_max(1));
+            builder = builder.dead_letters(sink);
         }
         let next_slow_call = Mutex::new(Some(Instant::now()));
         let listener = listen::each(move |message: &Message, context| {
@@ -163,7 +163,7 @@ impl Options<'_> {
             report(context.epoch(), message, began);
             match setup {
                 Setup::Plain(_) => Ok(Outcome::Done),
-                Setup::DeadLetters(_) => Err("rejected by the listener".into()),
+                Setup::DeadLetters(_) => Ok(Outcome::DeadLetter("rejected by the listener".into())),
                 Setup::Outputs(_) | Setup::LargeOutputs(_) => {
                     let output = Output::to(&*topic).with_key(message.key_bytes().unwrap().clone());
                     let mut payload = message.payload().unwrap().to_vec();
