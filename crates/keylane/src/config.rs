@@ -411,6 +411,10 @@ impl Config {
         Some(version + u64::from(differs))
     }
 
+    fn has_routing_keys(&self) -> bool {
+        self.mode == Mode::KeySharded
+    }
+
     /// Returns whether parked messages are excluded from the in-flight count.
     pub(crate) fn parks(&self) -> bool {
         self.mode == Mode::KeySharded

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use keylane_source::DefaultOrder;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{Config, Mode, NoKey, OrderBy};
+use super::{Config, NoKey, OrderBy};
 
 /// Marks a routing code that includes a source's default order. All other codes have 36 bits.
 const WITH_DEFAULT_ORDER: u64 = 1 << 40;
@@ -23,7 +23,7 @@ impl Config {
     pub(crate) fn adopt_default_order(&mut self, order: Option<Arc<dyn DefaultOrder>>) {
         let is_replaced =
             self.route_by.is_some() || (self.order_by.is_some() && !self.keeps_queue_lanes);
-        if self.mode == Mode::KeySharded && !is_replaced {
+        if self.has_routing_keys() && !is_replaced {
             self.default_order = order;
         }
     }
@@ -59,7 +59,6 @@ impl Config {
             NoKey::Spread => 4,
         };
         let order = order_by.map_or(0, |(version, _)| 8 | u64::from(*version) << 4);
-        (self.mode == Mode::KeySharded)
-            .then_some(order | no_key | u64::from(self.route_by.is_some()))
+        self.has_routing_keys().then_some(order | no_key | u64::from(self.route_by.is_some()))
     }
 }
