@@ -242,7 +242,8 @@ impl Properties {
     }
 }
 
-#[cfg(all(test, any(feature = "kafka", feature = "rocketmq")))]
+#[cfg(test)]
+#[cfg(any(feature = "kafka", feature = "rocketmq"))]
 mod properties_tests {
     use super::*;
 
