@@ -89,6 +89,10 @@ impl WeakClient {
         self.upgrade().is_some_and(|client| client.0.pool.lock().has_waiting(address))
     }
 
+    pub(crate) fn exclusive_requests(&self, address: &str) -> usize {
+        self.upgrade().map_or(0, |client| client.exclusive_requests(address))
+    }
+
     fn upgrade(&self) -> Option<Client> {
         self.0.upgrade().map(Client)
     }

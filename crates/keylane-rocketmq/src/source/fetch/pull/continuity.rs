@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use keylane_source::{EndOffset, Message, Position};
 
-use super::Exchange;
-use crate::client::{Reply, Timeout};
+use super::{Exchange, PROXY_CHECKS_MAX};
+use crate::client::{Connection, Reply, Timeout};
 use crate::source::fetch::decode::{Found, MasterId, Pulled, reset_to};
 use crate::source::fetch::witness::{Check, Divergence, Sighting, Stamp, Witness};
 use crate::wire::reply::{self, Failure};
@@ -61,7 +61,12 @@ impl Exchange {
     }
 
     fn check_message(self: &Arc<Self>, witness: Stamp, pulled: Pulled) {
-        self.fetch_one(witness.offset, move |this, Fetched { stamp, begin, end }| {
+        // The witness may be large. On the shared connection it would make a proxy discard other
+        // responses, and their timeouts would have all witnesses checked again.
+        let is_exclusive =
+            self.is_proxy && self.client.exclusive_requests(&self.address) < PROXY_CHECKS_MAX;
+        let connection = if is_exclusive { Connection::Exclusive } else { self.connection };
+        self.fetch_one(witness.offset, connection, move |this, Fetched { stamp, begin, end }| {
             // An offset within the queue can lack a message because of compaction.
             let is_replaced = stamp.is_some_and(|found| found.stored_ms != witness.stored_ms);
             if is_replaced || end <= witness.offset {
@@ -82,7 +87,7 @@ impl Exchange {
             && self.witnesses.lacks_last(self.queue, position, now)
         {
             if last >= self.begin() {
-                return self.fetch_one(last, |this, fetched| {
+                return self.fetch_one(last, self.connection, |this, fetched| {
                     if let Some(stamp) = fetched.stamp {
                         this.offer(Witness::Message(stamp));
                     }
@@ -98,6 +103,7 @@ impl Exchange {
     fn fetch_one(
         self: &Arc<Self>,
         offset: Position,
+        connection: Connection,
         next: impl FnOnce(&Arc<Self>, Fetched) + Send + 'static,
     ) {
         let reply = self.reply(move |this, frame| {
@@ -119,7 +125,7 @@ impl Exchange {
         });
         let request = request::pull_one(&self.group, self.queue, offset);
         let timeout = Timeout::of_transfer(Duration::ZERO, self.timeout);
-        self.client.call_on(self.connection, &self.address, request, timeout, reply);
+        self.client.call_on(connection, &self.address, request, timeout, reply);
     }
 
     fn offer_last_message(&self, pulled: &Pulled) {
