@@ -9,13 +9,16 @@ const HEADER: &str = "| condition | consumer | lost | out of order | overlaps | 
     | after repair, s | live wait, s | useful share | not ready, s | lost locks | log lines |";
 /// The output's columns in the order of the template's, and the decimals that each has.
 const COLUMNS: [(usize, usize); 7] = [(6, 1), (7, 1), (8, 1), (5, 0), (9, 2), (10, 1), (12, 0)];
-const CONDITIONS: [(&str, &str); 14] = [
+const CONDITIONS: [(&str, &str); 17] = [
     ("narrow-10mbit", "10 Mbit/s"),
     ("narrow-6mbit", "6 Mbit/s"),
     ("narrowing-6mbit", "100, then 6 Mbit/s"),
     ("spread-6mbit", "6 Mbit/s, two brokers"),
     ("quota", "a quota"),
     ("ten-60mbit", "ten share 60 Mbit/s"),
+    ("burst-1000kb", "a burst of 1 MB messages"),
+    ("burst-8kb", "a burst in 96 queues"),
+    ("slow-reads", "slow reads"),
     ("healthy", "only the deploy"),
     ("rtt-250ms", "round trip 250 ms"),
     ("rtt-1000ms", "round trip 1 s"),

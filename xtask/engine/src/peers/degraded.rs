@@ -116,6 +116,7 @@ fn run_batch(
         let start = Instant::now();
         thread::scope(|scope| {
             let outage = scope.spawn(|| script::run_outage(&cases[0], stage(&cases[0]), start));
+            let bursts = scope.spawn(|| concurrently(traffic.values(), Traffic::send_burst));
             let scripts = scripts.into_iter().zip(vec![busy; cases.len()]);
             let runs = concurrently(cases.iter().zip(scripts), |(case, (script, busy))| {
                 let measured = script.and_then(|mut script| {
@@ -129,6 +130,7 @@ fn run_batch(
                 }
                 Run { case: *case, measured }
             });
+            join(bursts).into_iter().collect::<Ended>()?;
             join(outage).map(|()| runs)
         })
     })

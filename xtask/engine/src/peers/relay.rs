@@ -1,5 +1,5 @@
 //! A loopback relay between one client and a cluster. It carries the connections over a [`Link`],
-//! and can cut the client from some servers, or limit its number of connections.
+//! and can cut the client from some servers, limit its number of connections, or delay its pulls.
 //!
 //! The relay replaces the servers' addresses in responses with its own, so that a client cannot
 //! bypass the relay. The test kit's fault proxy is unsuitable here, because that proxy searches
@@ -13,15 +13,16 @@ use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::thread;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use keylane_testkit::workload::Prng;
 use parking_lot::{Condvar, Mutex};
 use socket2::{Domain, Socket, Type};
 
 use crate::brokers::Broker;
 use addresses::Addresses;
 pub(super) use link::Link;
-use link::{Direction, Segment};
+use link::{Direction, Entrance, Segment};
 
 /// Longer frames hold messages rather than addresses. They are forwarded in parts, so that the
 /// relay never buffers a whole one.
@@ -30,6 +31,13 @@ const PART: usize = 32 << 10;
 
 /// A running relay. It stops accepting connections when it is dropped.
 pub(super) struct Relay(Arc<Shared>);
+
+/// Delays a random share of RocketMQ's pulls, while later requests overtake them.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct SlowPulls {
+    pub(super) percent: u32,
+    pub(super) delay: Duration,
+}
 
 struct Shared {
     link: Arc<Link>,
@@ -44,6 +52,7 @@ struct State {
     cut: Vec<SocketAddr>,
     connections: usize,
     connections_max: Option<usize>,
+    slow_pulls: Option<(SlowPulls, Prng)>,
     is_closed: bool,
 }
 
@@ -90,6 +99,10 @@ impl Relay {
     pub(super) fn mend(&self) {
         self.0.state.lock().cut.clear();
         self.0.mended.notify_all();
+    }
+
+    pub(super) fn delay_pulls(&self, slow: Option<SlowPulls>) {
+        self.0.state.lock().slow_pulls = slow.map(|slow| (slow, Prng::new(1)));
     }
 
     /// Closes each new connection at once while this many are open.
@@ -153,6 +166,16 @@ impl Shared {
         Ok(())
     }
 
+    /// Returns how long to hold a request back. Both clients start its header with its code.
+    fn draw_delay(&self, request: &[u8]) -> Option<Duration> {
+        if !request.get(4..)?.starts_with(br#"{"code":11,"#) {
+            return None;
+        }
+        let mut state = self.state.lock();
+        let (slow, random) = state.slow_pulls.as_mut()?;
+        (random.below(100) < slow.percent.into()).then_some(slow.delay)
+    }
+
     fn wait_until_reachable(&self, server: SocketAddr) {
         self.mended.wait_while(&mut self.state.lock(), |state| state.cut.contains(&server));
     }
@@ -163,7 +186,7 @@ impl Connection {
     fn forward(self: &Arc<Self>, direction: Direction) {
         let (entrance, segments) = self.shared.link.open(direction);
         let connection = Arc::clone(self);
-        thread::spawn(move || connection.read(direction, |bytes| entrance.send(bytes)));
+        thread::spawn(move || connection.read(direction, &Arc::new(entrance)));
         let connection = Arc::clone(self);
         thread::spawn(move || connection.write(direction, segments));
     }
@@ -177,11 +200,7 @@ impl Connection {
     }
 
     /// Reads frames until either side closes. Both brokers start a frame with its length.
-    fn read(
-        &self,
-        direction: Direction,
-        send: impl Fn(Vec<u8>) -> io::Result<()>,
-    ) -> io::Result<()> {
+    fn read(&self, direction: Direction, entrance: &Arc<Entrance>) -> io::Result<()> {
         let mut from = BufReader::with_capacity(PART, self.ends(direction).0);
         loop {
             let mut prefix = [0; 4];
@@ -192,9 +211,9 @@ impl Connection {
                 from.read_exact(&mut bytes).map(|()| bytes)
             };
             if length > REWRITTEN_MAX {
-                send(prefix.to_vec())?;
+                entrance.send(prefix.to_vec())?;
                 for start in (0..length).step_by(PART) {
-                    send(read(PART.min(length - start))?)?;
+                    entrance.send(read(PART.min(length - start))?)?;
                 }
                 continue;
             }
@@ -203,7 +222,18 @@ impl Connection {
                 frame = self.shared.addresses.redirect(frame);
             }
             let length = u32::try_from(frame.len()).map_err(io::Error::other)?;
-            send([&length.to_be_bytes(), &frame[..]].concat())?;
+            let bytes = [&length.to_be_bytes(), &frame[..]].concat();
+            if direction == Direction::Requests
+                && let Some(delay) = self.shared.draw_delay(&frame)
+            {
+                let entrance = Arc::clone(entrance);
+                thread::spawn(move || {
+                    thread::sleep(delay);
+                    entrance.send(bytes)
+                });
+            } else {
+                entrance.send(bytes)?;
+            }
         }
     }
 
@@ -231,8 +261,6 @@ impl Drop for Connection {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use keylane_testkit::faults::{read_frame, write_frame};
 
     use super::*;
@@ -288,6 +316,18 @@ mod tests {
             }
         });
         assert!(start.elapsed() >= Duration::from_millis(250), "300 kB at 1 MB/s");
+    }
+
+    #[test]
+    fn other_requests_overtake_a_slow_pull() {
+        let (_, relay) = echo_behind(&Link::unlimited(Duration::ZERO));
+        relay.delay_pulls(Some(SlowPulls { percent: 100, delay: Duration::from_secs(1) }));
+        let client = connect(&relay);
+        let pull = b"\0\0\0\x0b{\"code\":11,";
+        let commit = b"\0\0\0\x0b{\"code\":15,";
+        write_frame(&client, pull).unwrap();
+        assert_eq!(exchange(&client, commit).unwrap(), commit);
+        assert_eq!(read_frame(&client).unwrap(), pull);
     }
 
     #[test]

@@ -45,6 +45,12 @@ pub(super) enum Bottleneck {
     /// Kafka limits the group's bytes per second. RocketMQ has no such quota, so the relay limits
     /// the member's connections to the proxy instead.
     Quota,
+    /// The member has caught up, and then each queue gets messages of this size.
+    Burst {
+        kilobytes: usize,
+    },
+    /// The link is wide, but most pulls are slow, as when a backlog is partly on a slow disk.
+    SlowReads,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,6 +85,8 @@ pub(super) enum Batch {
     Narrow,
     /// These cases need the most CPU time.
     Shared,
+    /// Bursts and slow reads.
+    Reads,
     Network,
     /// A broker's trouble affects every group.
     Outage(Incident),
@@ -98,7 +106,8 @@ impl Bottleneck {
             | Self::Spread { megabits }
             | Self::Narrowing { megabits }
             | Self::Shared { megabits } => megabits,
-            Self::Quota => 10,
+            Self::Quota | Self::Burst { .. } => 10,
+            Self::SlowReads => 1_000,
         }
     }
 }
@@ -107,6 +116,7 @@ impl Condition {
     pub(super) fn batch(self) -> Batch {
         match self {
             Self::Bottleneck(Bottleneck::Shared { .. }) => Batch::Shared,
+            Self::Bottleneck(Bottleneck::Burst { .. } | Bottleneck::SlowReads) => Batch::Reads,
             Self::Bottleneck(_) => Batch::Narrow,
             Self::Incident(incident) if incident.is_outage() => Batch::Outage(incident),
             Self::Incident(_) => Batch::Network,
@@ -116,7 +126,7 @@ impl Condition {
 
 /// The broker's cases, in the order of the table, in which each batch is contiguous.
 fn all(broker: Broker) -> Vec<Case> {
-    use Bottleneck::{Narrow, Narrowing, Quota, Shared, Spread};
+    use Bottleneck::{Burst, Narrow, Narrowing, Quota, Shared, SlowReads, Spread};
     use Incident::{Cut, Healthy, Hole, Hung, Killed, Restarted, RoundTrip};
     use Route::{Direct, Proxy};
 
@@ -139,6 +149,9 @@ fn all(broker: Broker) -> Vec<Case> {
     add(Condition::Bottleneck(Quota), &[if is_kafka { Direct } else { Proxy }]);
     if !is_kafka {
         add(Condition::Bottleneck(Shared { megabits: 60 }), routes);
+        add(Condition::Bottleneck(Burst { kilobytes: 1_000 }), routes);
+        add(Condition::Bottleneck(Burst { kilobytes: 8 }), &[Direct]);
+        add(Condition::Bottleneck(SlowReads), &[Direct]);
     }
     let round_trips = [RoundTrip { millis: 250 }, RoundTrip { millis: 1_000 }];
     for incident in
@@ -179,14 +192,29 @@ impl Case {
 
     /// The topics. Each backlog outlasts its case.
     pub(super) fn shape(&self) -> Shape {
-        let Condition::Bottleneck(bottleneck) = self.condition else {
-            let placement = Placement::AllBrokers;
-            return Shape { placement, queues: 8, messages: 72_000, bytes: 100, live_queues: 8 };
+        let large = Shape {
+            placement: Placement::FirstBroker,
+            queues: 32,
+            messages: if self.is_quick { 16_000 } else { 32_000 },
+            bytes: 8_000,
+            live_queues: 4,
+            is_burst: false,
         };
-        let is_spread = matches!(bottleneck, Bottleneck::Spread { .. });
-        let placement = if is_spread { Placement::AllBrokers } else { Placement::FirstBroker };
-        let messages = if self.is_quick { 16_000 } else { 32_000 };
-        Shape { placement, queues: 32, messages, bytes: 8_000, live_queues: 4 }
+        let spread = Shape { placement: Placement::AllBrokers, ..large };
+        let Condition::Bottleneck(bottleneck) = self.condition else {
+            return Shape { queues: 8, messages: 72_000, bytes: 100, live_queues: 8, ..spread };
+        };
+        match bottleneck {
+            Bottleneck::Spread { .. } => spread,
+            Bottleneck::Burst { kilobytes } => {
+                // Two large messages in each queue, or one full response in each of many queues.
+                let queues = if kilobytes > 256 { 32 } else { 96 };
+                let messages = queues as usize * if kilobytes > 256 { 2 } else { 32 };
+                Shape { queues, messages, bytes: kilobytes * 1_000, is_burst: true, ..large }
+            }
+            Bottleneck::SlowReads => Shape { messages: 8 * large.messages, bytes: 100, ..large },
+            _ => large,
+        }
     }
 
     /// How long each call sleeps.
@@ -224,12 +252,14 @@ impl Case {
 
 impl fmt::Display for Condition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        use Bottleneck::{Narrow, Narrowing, Quota, Shared, Spread};
+        use Bottleneck::{Burst, Narrow, Narrowing, Quota, Shared, SlowReads, Spread};
         match self {
             Self::Bottleneck(Narrow { megabits }) => write!(f, "narrow-{megabits}mbit"),
             Self::Bottleneck(Spread { megabits }) => write!(f, "spread-{megabits}mbit"),
             Self::Bottleneck(Narrowing { megabits }) => write!(f, "narrowing-{megabits}mbit"),
             Self::Bottleneck(Shared { megabits }) => write!(f, "ten-{megabits}mbit"),
+            Self::Bottleneck(Burst { kilobytes }) => write!(f, "burst-{kilobytes}kb"),
+            Self::Bottleneck(SlowReads) => f.write_str("slow-reads"),
             Self::Bottleneck(Quota) => f.write_str("quota"),
             Self::Incident(Incident::RoundTrip { millis }) => write!(f, "rtt-{millis}ms"),
             Self::Incident(incident) => f.write_str(&format!("{incident:?}").to_lowercase()),
@@ -276,7 +306,7 @@ mod tests {
 
     #[test]
     fn each_batch_is_contiguous() {
-        for (broker, count) in [(Broker::Kafka, 5), (Broker::Rocketmq, 6)] {
+        for (broker, count) in [(Broker::Kafka, 5), (Broker::Rocketmq, 7)] {
             let mut batches: Vec<_> = all(broker).iter().map(|it| it.condition.batch()).collect();
             batches.dedup();
             assert_eq!(batches.len(), count);

@@ -5,13 +5,18 @@
 use std::time::Duration;
 
 use super::Run;
-use super::case::{Case, Condition, Incident};
+use super::case::{Bottleneck, Case, Condition, Incident, Route};
 use crate::brokers::Broker;
 
 const SHARE_MIN: f64 = 0.85;
 /// The quick form shares the machine with other stages, which can delay a member's first pulls by
 /// seconds. A collapse leaves less than half.
 const QUICK_SHARE_MIN: f64 = 0.7;
+/// A burst's time includes its sending, and its last pulls, which do not fill the link.
+const BURST_SHARE_MIN: f64 = 0.7;
+/// A proxy discards most long polls of a burst. The link is idle until they time out, and then each
+/// queue's last message may be read again to rule out a failover.
+const PROXY_BURST_SHARE_MIN: f64 = 0.4;
 
 /// A case's upper bounds, with times in seconds. `None` is no bound.
 #[derive(Debug, Clone, Copy, Default)]
@@ -34,6 +39,11 @@ fn bounds(case: &Case) -> Bounds {
         Condition::Bottleneck(_) if case.is_quick => return clean,
         // A partition waits until the others have had their turns, which takes minutes.
         Condition::Bottleneck(_) if is_kafka => return clean,
+        // The responses to long polls arrive in order, and take 26 s without any other traffic.
+        Condition::Bottleneck(Bottleneck::Burst { .. }) => {
+            let wait = Some(if case.route == Route::Proxy { 90 } else { 60 });
+            return Bounds { stall: wait, live_wait: wait, ..clean };
+        }
         Condition::Bottleneck(_) => {
             return Bounds { stall: Some(45), live_wait: Some(20), ..clean };
         }
@@ -91,7 +101,12 @@ pub(super) fn misses(run: &Run) -> Vec<String> {
             misses.push(format!("{what} {time:.1?}, but the bound is {bound:?}"));
         }
     }
-    let share_min = if run.case.is_quick { QUICK_SHARE_MIN } else { SHARE_MIN };
+    let share_min = match run.case {
+        case if case.shape().is_burst && case.route == Route::Proxy => PROXY_BURST_SHARE_MIN,
+        case if case.shape().is_burst => BURST_SHARE_MIN,
+        case if case.is_quick => QUICK_SHARE_MIN,
+        _ => SHARE_MIN,
+    };
     if let Some(share) = measured.share.filter(|share| *share < share_min) {
         misses.push(format!("a useful share of {share:.2}, but the bound is {share_min}"));
     }

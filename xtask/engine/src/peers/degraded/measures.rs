@@ -24,8 +24,8 @@ pub(super) struct Observed {
     /// The part of the span before the deploy.
     pub(super) steady: Span,
     pub(super) repaired_us: Option<u64>,
-    /// The bandwidth of a link that is the bottleneck.
-    pub(super) megabits: Option<u32>,
+    /// The bytes per second that the bottleneck allows.
+    pub(super) capacity: Option<f64>,
     /// What the link has carried at least, unless a member has bypassed it.
     pub(super) link_bytes_min: u64,
     pub(super) groups: Vec<Vec<Report>>,
@@ -47,7 +47,7 @@ pub(super) struct Measured {
     pub(super) recovery: Option<Stall>,
     /// The longest wait of a live message that was sent to such a queue before the deploy.
     pub(super) live_wait: Duration,
-    /// The payload of the messages' first calls before the deploy, over the link's capacity.
+    /// The payload of the messages' first calls before the deploy, over the bottleneck's capacity.
     pub(super) share: Option<f64>,
     /// The longest total time for which one member was not ready. Only Keylane reports it.
     pub(super) not_ready: Option<Duration>,
@@ -115,10 +115,8 @@ impl Observed {
                 }
             }
         }
-        // A megabit per second is a bit per microsecond.
-        let capacity =
-            |megabits| f64::from(megabits) * (steady.to_us - steady.from_us) as f64 / 8.0;
-        measured.share = self.megabits.map(|megabits| useful_bytes as f64 / capacity(megabits));
+        let seconds = between(steady.from_us, steady.to_us).as_secs_f64();
+        measured.share = self.capacity.map(|capacity| useful_bytes as f64 / seconds / capacity);
         if case.client.is_keylane() {
             let reports = || self.groups.iter().flatten();
             measured.not_ready = reports().map(|report| not_ready(report, span)).max();

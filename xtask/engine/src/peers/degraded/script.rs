@@ -4,6 +4,7 @@
 //! A deploy starts one member and stops another at fixed times, whether or not the new one is ready,
 //! so that all consumers meet the same events.
 
+use std::collections::HashSet;
 use std::process::Command;
 use std::sync::{Arc, OnceLock};
 use std::thread;
@@ -19,7 +20,7 @@ use crate::peers::handover::case::Client;
 use crate::peers::handover::group::{Group, MemberId, signal};
 use crate::peers::handover::launcher::{ClientIds, Launcher, Pace, Program};
 use crate::peers::handover::member::Failures;
-use crate::peers::relay::{Link, Relay};
+use crate::peers::relay::{Link, Relay, SlowPulls};
 use crate::peers::timed::now_us;
 
 const BOTTLENECK_ROUND_TRIP: Duration = Duration::from_millis(30);
@@ -28,6 +29,9 @@ const STEADY: Duration = Duration::from_secs(60);
 /// The bandwidth before a link narrows, and how long it lasts.
 const WIDE: (u32, Duration) = (100, Duration::from_secs(6));
 const REPAIRED_MEGABITS: u32 = 1_000;
+const SLOW_PULLS: SlowPulls = SlowPulls { percent: 80, delay: Duration::from_millis(1_500) };
+/// The most messages in a response of a RocketMQ broker with default settings.
+const PULL_MESSAGES: f64 = 32.0;
 const CONNECTIONS_MAX: usize = 8;
 /// The time from a new member's start to the old one's stop, and from there to a bottleneck's end.
 const DEPLOY_STEP: Duration = Duration::from_secs(25);
@@ -93,6 +97,7 @@ impl<'a> Script<'a> {
         }
         let link = match case.condition {
             Condition::Incident(_) => Link::unlimited(Duration::ZERO),
+            SLOW_READS => Link::unlimited(BOTTLENECK_ROUND_TRIP),
             Condition::Bottleneck(bottleneck) => {
                 let megabits =
                     if has_kafka_quota(&case) { REPAIRED_MEGABITS } else { bottleneck.megabits() };
@@ -168,6 +173,12 @@ impl<'a> Script<'a> {
         for group in &mut self.groups {
             group.until("a first call", |group| group.calls() > 0)?;
         }
+        let shape = self.case.shape();
+        if shape.is_burst {
+            self.groups[0].until("a call in each queue", |group| {
+                (0..shape.queues).all(|queue| group.has_called_since(queue, 0))
+            })?;
+        }
         Ok(())
     }
 
@@ -179,24 +190,62 @@ impl<'a> Script<'a> {
             link.set_megabits(megabits);
         }
         let from_us = now_us();
-        thread::sleep(if self.case.is_quick { STEADY / 2 } else { STEADY });
-        self.wait_for_next_response();
+        if self.case.shape().is_burst {
+            self.wait_for_burst();
+        } else {
+            thread::sleep(if self.case.is_quick { STEADY / 2 } else { STEADY });
+            self.wait_for_next_response();
+        }
         let steady = Span { from_us, to_us: now_us() };
-        let link_bytes_min = self.groups[0].calls() as u64 * self.case.shape().bytes as u64 / 2;
+        let link_bytes_min = self.backlog_calls() as u64 * self.case.shape().bytes as u64 / 2;
         if !self.case.is_quick {
             self.start_member(0)?;
             thread::sleep(DEPLOY_STEP);
             self.stop_old_member()?;
             thread::sleep(DEPLOY_STEP);
         }
-        link.set_megabits(REPAIRED_MEGABITS);
+        if link.is_limited() {
+            link.set_megabits(REPAIRED_MEGABITS);
+        }
         self.set_kafka_quota(REPAIRED_MEGABITS)?;
         for relay in &self.relays {
             relay.limit_connections(usize::MAX);
+            relay.delay_pulls(None);
         }
         let span = Span { from_us, to_us: now_us() };
-        let megabits = (!has_kafka_quota(&self.case)).then(|| bottleneck.megabits());
-        Ok(Observed { span, steady, megabits, link_bytes_min, ..Observed::default() })
+        let capacity = self.capacity(bottleneck);
+        Ok(Observed { span, steady, capacity, link_bytes_min, ..Observed::default() })
+    }
+
+    /// Returns the bytes per second that the link allows, or with slow reads, one pull per queue.
+    fn capacity(&self, bottleneck: Bottleneck) -> Option<f64> {
+        if bottleneck == Bottleneck::SlowReads {
+            let shape = self.case.shape();
+            let pull = BOTTLENECK_ROUND_TRIP + SLOW_PULLS.delay * SLOW_PULLS.percent / 100;
+            let bytes = f64::from(shape.queues) * PULL_MESSAGES * shape.bytes as f64;
+            return Some(bytes / pull.as_secs_f64());
+        }
+        (!has_kafka_quota(&self.case)).then(|| f64::from(bottleneck.megabits()) * 125_000.0)
+    }
+
+    /// Counts the messages of the backlog that had a call. One small message precedes a burst.
+    fn backlog_calls(&self) -> usize {
+        let shape = self.case.shape();
+        let offset = u64::from(shape.is_burst);
+        let mut called = HashSet::new();
+        for report in self.groups[0].reports() {
+            let calls = report.calls.iter().filter(|call| !shape.is_live(call.queue));
+            let messages = calls.map(|call| (call.queue, call.offset));
+            called.extend(messages.filter(|message| message.1 >= offset));
+        }
+        called.len()
+    }
+
+    fn wait_for_burst(&self) {
+        let deadline = Instant::now() + 2 * STEADY;
+        while self.backlog_calls() < self.case.shape().messages && Instant::now() < deadline {
+            thread::sleep(Duration::from_millis(200));
+        }
     }
 
     fn set_kafka_quota(&self, megabits: u32) -> Ended {
@@ -271,6 +320,9 @@ impl<'a> Script<'a> {
         if (self.case.condition, broker) == (QUOTA, Broker::Rocketmq) {
             relay.limit_connections(CONNECTIONS_MAX);
         }
+        if self.case.condition == SLOW_READS {
+            relay.delay_pulls(Some(SLOW_PULLS));
+        }
         let member = self.groups[group].start_at(&relay.address(), Pace::OfCase);
         self.relays.push(relay);
         member
@@ -281,6 +333,7 @@ impl<'a> Script<'a> {
     }
 }
 
+const SLOW_READS: Condition = Condition::Bottleneck(Bottleneck::SlowReads);
 const QUOTA: Condition = Condition::Bottleneck(Bottleneck::Quota);
 
 fn has_kafka_quota(case: &Case) -> bool {

@@ -33,6 +33,8 @@ pub(super) struct Shape {
     /// The payload of each message of the backlog.
     pub(super) bytes: usize,
     pub(super) live_queues: u32,
+    /// Whether the backlog is sent only when the condition begins.
+    pub(super) is_burst: bool,
 }
 
 /// Which RocketMQ brokers have a topic's queues. Kafka always spreads its partitions.
@@ -80,14 +82,29 @@ impl<'a> Traffic<'a> {
             Self { brokers, shape, queues, is_troubled, is_paused: false.into(), sent_us };
         // Kafka does not check the sequence of a producer's first batches. While a new partition's
         // leader starts, a second batch could overtake the first.
-        traffic.append(0..shape.queues, 1, shape.bytes)?;
-        let mut remaining = shape.messages / shape.queues as usize - 1;
-        while remaining > 0 {
-            let count = remaining.min(BATCH_BYTES / shape.bytes);
-            traffic.append(0..shape.queues, count, shape.bytes)?;
-            remaining -= count;
+        if shape.is_burst {
+            traffic.append(0..shape.queues, 1, LIVE_BYTES)?;
+        } else {
+            traffic.append(0..shape.queues, 1, shape.bytes)?;
+            traffic.append_backlog(shape.messages / shape.queues as usize - 1)?;
         }
         Ok(traffic)
+    }
+
+    /// Sends the backlog if it is a burst.
+    pub(super) fn send_burst(&self) -> Ended {
+        let Shape { is_burst, messages, queues, .. } = self.shape;
+        if is_burst { self.append_backlog(messages / queues as usize) } else { Ok(()) }
+    }
+
+    /// Appends this many messages to each of the backlog's queues.
+    fn append_backlog(&self, mut remaining: usize) -> Ended {
+        while remaining > 0 {
+            let count = remaining.min((BATCH_BYTES / self.shape.bytes).max(1));
+            self.append(0..self.shape.queues, count, self.shape.bytes)?;
+            remaining -= count;
+        }
+        Ok(())
     }
 
     /// Both topics' names, separated by a comma.

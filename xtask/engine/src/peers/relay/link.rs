@@ -100,7 +100,7 @@ impl Link {
         Arc::new(Self { round_trip, megabits, bytes: 0.into(), opened: Mutex::default() })
     }
 
-    pub(super) fn is_limited(&self) -> bool {
+    pub(crate) fn is_limited(&self) -> bool {
         self.megabits.is_some()
     }
 
