@@ -35,6 +35,10 @@ const GROUP: &str = "crash";
 const QUEUES: u32 = 4;
 /// The consumer's `in_flight_max`.
 const IN_FLIGHT: usize = 256;
+/// The consumer's `in_flight_bytes_max`. Parked messages may use half of it, and each takes more than
+/// 128 bytes, which gives `PARKED_MAX`.
+const IN_FLIGHT_BYTES: usize = 64 << 10;
+const PARKED_MAX: usize = IN_FLIGHT_BYTES / 2 / 128;
 const FETCH: usize = 64;
 
 /// Repeatedly kills a process that produces and consumes, and checks that nothing was lost

@@ -55,6 +55,7 @@ const RENAMED: &[(&str, Option<&str>)] = &[
     ("KafkaProducerBuilder::oauth_token", None),
     ("Config::access", Some("rocketmq.access_key")),
     ("Config::subscribe", Some("rocketmq.filter")),
+    ("Config::topic_key", Some("rocketmq.key")),
     ("Config::subscribe_tags", Some("rocketmq.tags")),
     ("Config::subscribe_sql", Some("rocketmq.sql")),
     ("Config::state_topic", Some("state_topic")),

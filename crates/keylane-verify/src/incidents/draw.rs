@@ -85,12 +85,17 @@ impl Scenario {
         }
         scenario.vary_refusals(&mut Random::new(seed ^ 0x0DEC));
         scenario.vary_topics(&mut Random::new(seed ^ 0x0707));
-        let ends = scenario.incidents.iter().map(|incident| match incident.time.end {
+        scenario.length = scenario.last_end() + RECOVERY + 20 * SECOND;
+        scenario
+    }
+
+    /// Returns when the last incident ends. One that never does counts as lasting 20 s.
+    fn last_end(&self) -> Duration {
+        let ends = self.incidents.iter().map(|incident| match incident.time.end {
             NEVER => incident.time.start + 20 * SECOND,
             end => end,
         });
-        scenario.length = ends.max().unwrap_or_default() + RECOVERY + 20 * SECOND;
-        scenario
+        ends.max().unwrap_or_default()
     }
 
     /// Draws what decides the fate of malformed and rejected messages.
@@ -115,8 +120,9 @@ impl Scenario {
     /// an outage outlasts `give_up_after`.
     fn vary_topics(&mut self, random: &mut Random) {
         self.has_two_topics = self.queues > 1 && random.chance(0.4);
-        if let [only @ Incident { what: What::Fails | What::Unavailable(None), who: Who::All, .. }] =
-            &mut self.incidents[..]
+        if let [only] = &mut self.incidents[..]
+            && matches!(only.what, What::Fails | What::Unavailable(None))
+            && only.who == Who::All
             && self.has_two_topics
             && self.rate >= 2.0
         {

@@ -58,8 +58,9 @@ where
 /// Like [`stateful`], but keeps each shard's state when a queue is revoked, lost or reset, and calls
 /// `on_revoked` on it instead. That happens before any further message of the queue.
 ///
-/// Use it to evict only that queue's data, and write each change to its store before the call returns. State
-/// that only the hook saves is lost in a panic or a crash, although its messages are committed.
+/// Use it to evict only that queue's data, and write each change to its store before the call
+/// returns. State that only the hook saves is lost in a panic or a crash, although its messages are
+/// committed.
 ///
 /// ```
 /// use std::collections::HashMap;

@@ -81,7 +81,8 @@ fn a_state_lasts_until_an_epoch_ends_and_is_created_again_only_for_a_message() {
 fn a_state_with_a_hook_survives_a_revocation() {
     let (rig, dropped) = (Rig::with_queues(1), Log::default());
     let log = dropped.clone();
-    let listener = listen::stateful_with_hook(move |_| Ok(Counter(0, log.clone())), count, |_, _| {});
+    let listener =
+        listen::stateful_with_hook(move |_| Ok(Counter(0, log.clone())), count, |_, _| {});
     let consumer = rig.builder().shards(1).start(listener).unwrap();
     rig.commit_round(q(0), "a");
     revoke(&rig);

@@ -10,7 +10,7 @@ use keylane_source::{FetchLimits, Offset, Position, QueueId, SeekTo, Source, Sou
 use keylane_testkit::guarantee::{CommitStep, Event, Scope, Verdict};
 use keylane_testkit::recorder::Recorder;
 
-use super::{FETCH, IN_FLIGHT, QUEUES, TOPIC, payload};
+use super::{FETCH, IN_FLIGHT, PARKED_MAX, QUEUES, TOPIC, payload};
 use crate::outcome::{Ended, Failure};
 
 /// The result of the check.
@@ -68,7 +68,7 @@ pub(super) struct Replay {
 
 impl Replay {
     pub(super) fn new() -> Self {
-        let in_flight = IN_FLIGHT + FETCH * QUEUES as usize;
+        let in_flight = IN_FLIGHT + PARKED_MAX + FETCH * QUEUES as usize;
         Self {
             judge: Recorder::with_in_flight_limit(Scope::key(), in_flight as u64),
             acknowledged: BTreeMap::new(),

@@ -19,7 +19,7 @@ use keylane_testkit::recorder::{Recorded, Recorder};
 use keylane_testkit::tap::Tap;
 use keylane_testkit::workload::{Fault, Faults, Prng, mix};
 
-use super::{FETCH, Folder, GROUP, IN_FLIGHT, QUEUES, TOPIC};
+use super::{FETCH, Folder, GROUP, IN_FLIGHT, IN_FLIGHT_BYTES, QUEUES, TOPIC};
 use crate::outcome::{Ended, Failure};
 
 /// The number of keys. Each is in one queue, and a few are hot.
@@ -167,6 +167,7 @@ fn consume(
         Consumer::in_mode(if mode == 0 { Mode::QueueLocked } else { Mode::KeySharded }, source)
             .shards(4)
             .in_flight_max(IN_FLIGHT)
+            .in_flight_bytes_max(IN_FLIGHT_BYTES)
             .fetch_max(FETCH)
             .start_from(StartFrom::Earliest)
             .commit_interval(COMMIT_EVERY)

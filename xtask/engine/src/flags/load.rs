@@ -121,8 +121,8 @@ pub(crate) struct LoadFlags {
     #[arg(long, value_name = "B", value_parser = clap::value_parser!(u32).range(1..=65_536))]
     pub(crate) batch: Option<u32>,
 
-    /// The limit on fetched but unfinished messages, 1 to 100 million [default: the engine's, which
-    /// follows throughput and parks the backlogs of hot keys]
+    /// The limit on unfinished messages that are not parked behind their key, 1 to 100 million
+    /// [default: the engine's, which follows throughput]
     #[arg(long, value_name = "M")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=100_000_000))]
     pub(crate) in_flight: Option<u32>,

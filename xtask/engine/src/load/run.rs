@@ -75,7 +75,7 @@ pub(super) fn run(plan: &Plan, run: RunPlan, workload: Workload) -> Ended<RunRes
         mode: run.mode,
         source: name(plan.source),
         shards: plan.shards,
-        budget: budget(plan),
+        budget: budget(plan, run),
         work: plan.outage.map_or_else(|| shown(plan.work), |_| "sleep:10ms".to_owned()),
         seed: plan.seed,
         queues: queue_results(&workload, &before, &stage.stored()?, &verdict),
@@ -102,9 +102,15 @@ pub(super) fn run(plan: &Plan, run: RunPlan, workload: Workload) -> Ended<RunRes
 }
 
 /// With spill, G5 allows memory to exceed the budget.
-fn budget(plan: &Plan) -> Option<Budget> {
-    let messages = plan.in_flight.map(|limit| Budget::Messages(limit.into()));
+fn budget(plan: &Plan, run: RunPlan) -> Option<Budget> {
+    let messages = messages_max(plan, run).map(|limit| Budget::Messages(limit.into()));
     messages.or(plan.spill.is_none().then_some(Budget::DefaultBytes))
+}
+
+/// Returns the limit on all unfinished messages. In key-sharded mode, parked messages do not count
+/// against `in_flight_max`, so only their bytes are bounded.
+fn messages_max(plan: &Plan, run: RunPlan) -> Option<u32> {
+    if matches!(run.mode, Mode::KeySharded) { None } else { plan.in_flight }
 }
 
 fn cpu_seconds() -> Option<f64> {
@@ -115,7 +121,7 @@ fn recorder(plan: &Plan, run: RunPlan, stage: &Stage, queues: usize) -> Recorder
     let scope = if plan.spreads_keyless { Scope::Key(NoKey::Spread) } else { scope(run.mode) };
     // Messages that a poll returns beyond the budget wait in their queue's backlog.
     let backlog_max = consume::FETCH * stage.fetches_per_queue_max() * queues;
-    let recorder = match plan.in_flight {
+    let recorder = match messages_max(plan, run) {
         Some(limit) => Recorder::with_in_flight_limit(scope, u64::from(limit) + backlog_max as u64),
         None => Recorder::new(scope),
     };

@@ -67,7 +67,8 @@ fn every_mode_keeps_its_guarantees_through_failures_and_panics() {
             assert_fields(&object, &json!({"mode": mode, "delivered": 1_500, "keys": 40}));
             assert!(object["failed_attempts"].as_u64() > Some(0), "{arguments}");
             assert!(object["panics"].as_u64() > Some(0), "{arguments}");
-            assert!(object["in_flight_max"].as_u64() <= Some(200), "{arguments}");
+            let parks = mode == "key-sharded";
+            assert!(parks || object["in_flight_max"].as_u64() <= Some(200), "{arguments}");
         }
     }
 }

@@ -41,8 +41,9 @@ const EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
 /// A response with several messages and at least this size shows heavy traffic. Long polls are
 /// outside the budget, so this limits what each queue keeps on their connection.
 const HEAVY_BYTES: usize = 16 * 1024;
-/// A check of a reset or a witness uses the shared connection to a proxy if this many exclusive connections to that
-/// proxy are already in use. A reset check does not count those of backlog pulls.
+/// A check of a reset or a witness uses the shared connection to a proxy if this many exclusive
+/// connections to that proxy are already in use. A reset check does not count those of backlog
+/// pulls.
 const PROXY_CHECKS_MAX: usize = 64;
 /// Part of the error text from a broker that does not have `enablePropertyFilter` set.
 const SQL_DISABLED: &str = "does not support consumer to filter";

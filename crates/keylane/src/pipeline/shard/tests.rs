@@ -416,7 +416,7 @@ fn skip_and_stop_as_the_end_of_attempts() {
     rig.answer(fail);
     assert_eq!(
         rig.out.stop.as_deref(),
-        Some("shard/0 offset 0, key \"a\": attempts exhausted, last error: no")
+        Some("shard/0 offset 0: attempts exhausted, last error: no")
     );
     rig.now += 10_000 * MS;
     assert_eq!((rig.watermark(0), rig.next_offsets()), (0, vec![]));

@@ -186,8 +186,8 @@ impl Writer {
         Ok(Self { producer, batch, appended: 0, progress })
     }
 
-    /// Runs `read`, appends the last batch, and returns the number of appended messages. An error says how
-    /// many were appended before it occurred.
+    /// Runs `read`, appends the last batch, and returns the number of appended messages. An error
+    /// says how many were appended before it occurred.
     fn fill(mut self, read: impl FnOnce(&mut Self) -> Result) -> Result<u64> {
         let result = read(&mut self).and_then(|()| self.flush());
         match (result, self.appended) {

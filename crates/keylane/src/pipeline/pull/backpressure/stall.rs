@@ -62,9 +62,9 @@ struct Blocking {
     condition: Condition,
     seen_at: Instant,
     front: Front,
-    /// The queue, key and backlog of the health problem. `None` unless one key has a large share of the messages and
-    /// is stuck. Reaching the limits is not enough, because a healthy consumer also reaches them
-    /// while it catches up on a few keys.
+    /// The queue, key and backlog of the health problem. `None` unless one key has a large share of
+    /// the messages and is stuck. Reaching the limits is not enough, because a healthy consumer
+    /// also reaches them while it catches up on a few keys.
     stuck: Option<(QueueId, ShownKey, usize)>,
 }
 
