@@ -270,7 +270,7 @@ fn a_new_message_is_probed_first_and_lets_the_poison_be_skipped() {
     });
     let builder = rig.builder().shards(16).pin_shards(true).hasher(by_number).concurrency_limit(1);
     let breaker = CircuitBreaker::default().failures(2).probe_interval(MS);
-    let builder = builder.circuit_breaker(breaker).dead_letter_budget(None);
+    let builder = builder.circuit_breaker(breaker);
     let consumer = builder.failure(skip_after(2)).start(listener).unwrap();
     rig.calls.wait_for_len(101);
     // The shard that probed before this one is last in the queue.

@@ -189,7 +189,7 @@ fn errors_of_a_topic_that_is_down_beside_a_working_one_lose_nothing() {
         let rig = Rig::with_queues(1);
         let is_down = Arc::new(AtomicBool::new(true));
         let outage = Arc::clone(&is_down);
-        let builder = rig.builder().failure(policy).dead_letters(Letters::default());
+        let builder = rig.default_builder().failure(policy).dead_letters(Letters::default());
         let consumer = kind.start(&rig, builder, move |delivery| {
             let fails = delivery.queue == 1 && outage.load(Ordering::Relaxed);
             if fails { Step::Fail } else { Step::Done }
@@ -213,7 +213,7 @@ fn an_unavailable_topic_beside_a_working_one_loses_nothing() {
         let fails = message.topic() == "other" && outage.load(Ordering::Relaxed);
         if fails { Outcome::unavailable("HTTP 503", None) } else { Outcome::Done }
     });
-    let builder = rig.builder().failure(policy().give_up_after(GIVE_UP_AFTER));
+    let builder = rig.default_builder().failure(policy().give_up_after(GIVE_UP_AFTER));
     let consumer = builder.dead_letters(Letters::default()).start(listener).unwrap();
     outlast_give_up_after(&rig, &consumer, &is_down);
 }

@@ -159,6 +159,8 @@ fn a_bad_message_does_not_exhaust_the_others_of_its_suspended_batch() {
         let builder = Consumer::builder(rig.script.source())
             .commit_interval(5 * MS)
             .failure(FailurePolicy::default().attempts_max(1))
+            .batch_max(32)
+            .circuit_breaker(None) // The last two poison messages would look like an outage.
             .dead_letters(letters.clone());
         let consumer = builder.start(listener.suspend_current_queue_time(10 * MS)).unwrap();
         rig.wait_for_commit(q(0), 200);

@@ -232,7 +232,8 @@ fn an_output_that_is_too_large_fails_its_message_alone() {
     });
     let policy = FailurePolicy::default().attempts_max(1).then(Exhausted::Skip);
     let builder = Consumer::builder(source.build().unwrap()).failure(policy);
-    let consumer = builder.start(listener).unwrap();
+    // One partition has only such messages, which would look like an outage.
+    let consumer = builder.circuit_breaker(None).dead_letter_budget(None).start(listener).unwrap();
     let mut filler = Filler::new(&flow.stage, PARTITIONS, KEYS);
     let too_large = kills(8) as u64;
     let all = 0..4 * too_large;

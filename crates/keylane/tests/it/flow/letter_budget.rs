@@ -42,11 +42,7 @@ fn messages_over_the_budget_retry_across_a_rebalance_until_the_service_recovers(
 #[test]
 fn successes_refill_the_budget() {
     let rig = filled(Mode::KeySharded, 1, 10);
-    let builder = rig
-        .builder()
-        .circuit_breaker(None)
-        .failure(skip_after(1))
-        .dead_letter_budget(only(5, 0.25));
+    let builder = rig.builder().failure(skip_after(1)).dead_letter_budget(only(5, 0.25));
     let fails = |offset| if offset < 10 { Step::Fail } else { Step::Done };
     let consumer = Kind::Each.start(&rig, builder, move |it| fails(it.offset));
     eventually("retries", || consumer.metrics().flow.over_budget > 20);
@@ -61,8 +57,7 @@ fn successes_refill_the_budget() {
 fn the_listener_and_an_operator_need_no_budget() {
     let (rig, letters) = (filled(Mode::KeySharded, 1, 12), Letters::default());
     let failure = skip_after(1).then(Exhausted::DeadLetter).backoff(MS, 3_600 * SECOND);
-    let builder =
-        rig.builder().circuit_breaker(None).failure(failure).dead_letter_budget(only(1, 0.0));
+    let builder = rig.builder().failure(failure).dead_letter_budget(only(1, 0.0));
     let listener = keylane::listen::each(|message, _| match message.offset().get() {
         0..5 => Ok(Outcome::DeadLetter("malformed".to_owned())),
         5..10 => Ok(Outcome::Skip("filtered".to_owned())),

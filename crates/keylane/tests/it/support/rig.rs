@@ -121,15 +121,25 @@ impl Rig {
         begin..end
     }
 
-    /// Returns a builder with options that make a test fast, and defaults otherwise.
+    /// Returns a builder under which a failure policy applies at once, and every listener that takes
+    /// batches gets them.
     pub(crate) fn builder(&self) -> ConsumerBuilder<Recorded<ScriptedSource>> {
+        Self::exposed(self.default_builder())
+    }
+
+    fn exposed<S: Source + 'static, M>(builder: ConsumerBuilder<S, M>) -> ConsumerBuilder<S, M> {
+        builder.circuit_breaker(None).dead_letter_budget(None).batch_max(32)
+    }
+
+    /// Returns a builder with options that make a test fast, and defaults otherwise.
+    pub(crate) fn default_builder(&self) -> ConsumerBuilder<Recorded<ScriptedSource>> {
         assert_eq!(self.mode, Mode::KeySharded, "`mode_builder` is for any mode");
         self.quick(Consumer::builder(self.source()))
     }
 
     /// Like `builder`, in the rig's mode and without the options for keys.
     pub(crate) fn mode_builder(&self) -> ConsumerBuilder<Recorded<ScriptedSource>, Mode> {
-        self.quick(Consumer::in_mode(self.mode, self.source()))
+        Self::exposed(self.quick(Consumer::in_mode(self.mode, self.source())))
     }
 
     fn source(&self) -> Recorded<ScriptedSource> {
