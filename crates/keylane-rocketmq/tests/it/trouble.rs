@@ -36,7 +36,8 @@ fn after_a_hang_every_queue_is_read_again() {
     member.until_so("all is well", |member| member.status() == "working");
     let connections = cluster.connections();
     cluster.hangs("a");
-    member.until_so("it has connected anew", |_| cluster.connections() >= connections + 2);
+    // Only the connection for heartbeats is listed, and those for pulls are replaced too.
+    member.until_so("it has connected anew", |_| cluster.connections() >= connections + 8);
     let trouble = member.status();
     assert!(trouble.contains(&address(&cluster)), "{trouble}");
     cluster.goes_on("a");
