@@ -1,6 +1,6 @@
 //! Tests that the window of pulls stays within its bounds on memory, requests, bytes and delays.
 
-use keylane::{Consumer, Outcome, listen};
+use keylane::{Consumer, Mode, Outcome, listen};
 use keylane_rocketmq::RocketMqSource;
 use keylane_source::{LockReply, LockTag, Source, SourceEvent};
 
@@ -123,7 +123,8 @@ fn a_slow_listener_causes_no_extra_pulls() {
             std::thread::sleep(Duration::from_millis(4));
             Ok(Outcome::Done)
         });
-        let builder = Consumer::builder(RocketMqSource::new(config).unwrap());
+        // This mode parks nothing, so the limit pauses the queue.
+        let builder = Consumer::in_mode(Mode::QueueLocked, RocketMqSource::new(config).unwrap());
         let consumer = builder.shards(1).in_flight_max(64).start(listener).unwrap();
         let wanted = (0..count).filter(|number| tags.is_empty() || is_wanted(*number)).count();
         until("everything is handled", || match consumer.metrics().succeeded {
