@@ -130,6 +130,10 @@ impl Group {
         let mut command = Command::new(program);
         command.args(line.split(' ')).current_dir(self.cluster.shell.path(""));
         command.env_remove("KEYLANE_KAFKA_PROPERTIES");
+        if !self.cluster.is_kafka && self.backlog == Backlog::OfKey {
+            // The changelog's step for a topic whose `KEYS` identifies the entity.
+            command.env("KEYLANE_FORWARD_ROCKETMQ__KEY", "sharding_key_or_keys");
+        }
         command.env("KEYLANE_FORWARD_STATE_TOPIC", format!("{topic}-state"));
         spawn(command.env("KEYLANE_FORWARD_FAILURE__BACKOFF__MAX", "2s"))
     }
