@@ -219,7 +219,9 @@ impl Model {
         builder.max_branches = 20_000;
         builder.check(move || {
             counted.fetch_add(1, Ordering::Relaxed);
-            run();
+            // The stack of loom's first thread is too small to build a consumer's parts.
+            let thread = loom::thread::Builder::new().stack_size(1 << 14).spawn(run);
+            thread.expect("loom spawns it").join().expect("the model holds");
         });
         orders.load(Ordering::Relaxed)
     }
