@@ -100,8 +100,6 @@ fn disturbs(incident: &Incident, scenario: &Scenario) -> Option<Range<Duration>>
     let Range { start, end } = incident.time;
     match (&incident.who, incident.what) {
         (Who::All, _) => Some(start..end + RECOVERY),
-        // A tenant's breaker covers all its topics, so it also delays those that work.
-        (Who::OtherTopic, _) if scenario.tenants > 0 => Some(start..end + RECOVERY),
         // The engine cannot know that a tenant is slow before its first slow call. So if many
         // tenants become slow at once, their first calls occupy threads and disturb all messages.
         (Who::Tenants(tenants), What::Hangs(time) | What::Slow(time)) if !scenario.is_async() => {
@@ -220,9 +218,7 @@ impl Judge<'_> {
     }
 
     fn gives_up_stray_malformed_messages(&self) -> Verdict {
-        // Beyond the budget's share, they wait until `decodable` accepts a partition's newest message.
-        let is_frequent = self.scenario.has(|incident| incident.who == Who::Messages(3));
-        if is_frequent || self.scenario.exceeds_the_budget() {
+        if self.scenario.exceeds_the_budget() {
             return Ok(());
         }
         let most = 5 * SECOND + 4 * self.scenario.latency;
