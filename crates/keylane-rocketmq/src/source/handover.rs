@@ -31,6 +31,7 @@ use keylane_source::{
 };
 use parking_lot::Mutex;
 
+use super::fetch::witness::Witnesses;
 use super::locks::UnlockHolds;
 use super::{Member, random};
 use crate::client::now_ms;
@@ -53,6 +54,7 @@ use writer::Writer;
 mod checker;
 mod keeper;
 mod key_rule;
+mod last_read;
 mod ledger;
 mod locator;
 mod outage;
@@ -168,12 +170,13 @@ impl Handover {
         topic: &StateTopic,
         waker: SourceWaker,
         holds: UnlockHolds,
+        witnesses: Witnesses,
     ) -> Result<Self, SourceError> {
         let mut locator = Locator::new(client.clone(), config, topic);
         let requests: Arc<dyn Requests> =
             Arc::new(Brokers::new(client.clone(), config.group.clone()));
         let writer = Writer::start(config, Arc::clone(&requests), move || locator.locate())?;
-        Self::with_writer(config, topic, waker, holds, requests, writer)
+        Self::with_writer(config, topic, waker, holds, witnesses, requests, writer)
     }
 
     fn with_writer(
@@ -181,6 +184,7 @@ impl Handover {
         topic: &StateTopic,
         waker: SourceWaker,
         holds: UnlockHolds,
+        witnesses: Witnesses,
         requests: Arc<dyn Requests>,
         writer: Writer,
     ) -> Result<Self, SourceError> {
@@ -191,7 +195,7 @@ impl Handover {
         let keeper = Mutex::new(keeper.with_streams(Streams::new(config)));
         let (is_unlocked, failed) = Default::default();
         let shared = Arc::new(Shared { keeper, waker, writer, is_unlocked, failed });
-        let context = Context::new(Arc::clone(&shared), holds, requests, config, topic);
+        let context = Context::new(Arc::clone(&shared), holds, witnesses, requests, config, topic);
         let workers = Pool::start(context, config.subscriptions[0].0.clone())?;
         let (polled, deferred, awaited, outage) = Default::default();
         Ok(Self { shared, workers, polled, deferred, awaited, holds_back, outage, warned_at: None })
@@ -287,6 +291,8 @@ impl Handover {
             let result = Err(SourceError::retryable("its broker does not respond"));
             return self.deferred.push(Action::Emit(SourceEvent::CommitResult { commit, result }));
         }
+        let last_read = source.fetcher.witnesses.newest(commit.queue).map(Into::into);
+        self.shared.keeper.lock().set_last_read(commit.queue, last_read);
         self.shared.keeper.lock().commit(commit, now_ms());
         self.dispatch();
     }

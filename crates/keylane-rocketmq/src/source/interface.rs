@@ -21,8 +21,10 @@ impl Source for RocketMqSource {
         events: &mut Vec<SourceEvent>,
     ) -> Result<(), SourceError> {
         if let (None, Some(topic)) = (&self.handover, &self.member.config.state_topic) {
-            let Member { client, config, locks, .. } = &*self.member;
-            let handover = Handover::start(client, config, topic, self.waker(), locks.holds())?;
+            let Member { client, config, locks, fetcher, .. } = &*self.member;
+            let witnesses = fetcher.witnesses.clone();
+            let handover =
+                Handover::start(client, config, topic, self.waker(), locks.holds(), witnesses)?;
             self.handover = Some(Box::new(handover));
         }
         let before = events.len();

@@ -5,6 +5,7 @@ mod away;
 mod clocks;
 mod key_rule;
 mod read_only;
+mod refills;
 mod scattered;
 mod stream;
 mod trouble;

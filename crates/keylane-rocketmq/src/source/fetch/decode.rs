@@ -95,7 +95,8 @@ impl Found {
 }
 
 /// Identifies the replica that was the master when a message was stored.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(transparent)]
 pub(crate) struct MasterId(u32);
 
 impl MasterId {

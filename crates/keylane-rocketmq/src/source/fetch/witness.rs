@@ -12,7 +12,8 @@
 //! Neither applies if the response's first message was stored right after the witness.
 //!
 //! A witness outlives seeks and the queue's absence from the route, because after a long outage the
-//! engine starts again at the committed offset. It ends when another member gets the queue.
+//! engine starts again at the committed offset. It ends when another member gets the queue, which
+//! inherits it only through a record in the state topic.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -130,6 +131,34 @@ impl Witnesses {
         }
     }
 
+    /// Adopts the previous owner's witness, unless this member has its own or has lost the queue
+    /// since `locked_at`. The first response checks it, unless it `is_verified`.
+    pub(crate) fn inherit(
+        &self,
+        queue: QueueId,
+        stamp: Stamp,
+        is_verified: bool,
+        locked_at: Instant,
+    ) {
+        let mut entries = self.0.lock();
+        let entry = entries.entry(queue).or_default();
+        if entry.witness.is_some() || entry.forgotten_at.is_some_and(|at| at > locked_at) {
+            return;
+        }
+        entry.witness = Some((Witness::Message(stamp), locked_at));
+        if !is_verified {
+            entry.disrupted_at = Some(locked_at);
+        }
+    }
+
+    /// Returns the newest message that this member has seen in the queue.
+    pub(crate) fn newest(&self, queue: QueueId) -> Option<Stamp> {
+        match self.0.lock().get(&queue)?.witness? {
+            (Witness::Message(stamp), _) => Some(stamp),
+            (Witness::Expired, _) => None,
+        }
+    }
+
     /// Returns whether to fetch the message before the queue's `end` as the witness. No response
     /// has had it if the member started at the end, or if its filter has skipped that message.
     pub(super) fn lacks_last(&self, queue: QueueId, end: Position, now: Instant) -> bool {
@@ -150,10 +179,7 @@ impl Witnesses {
 
     /// Returns the witness, if a queue with this `end` has lost it.
     pub(crate) fn lost(&self, queue: QueueId, end: Position) -> Option<Stamp> {
-        match self.0.lock().get(&queue)?.witness? {
-            (Witness::Message(stamp), _) if end <= stamp.offset => Some(stamp),
-            _ => None,
-        }
+        self.newest(queue).filter(|stamp| end <= stamp.offset)
     }
 
     pub(super) fn is_disrupted(&self, queue: QueueId) -> bool {

@@ -24,6 +24,7 @@ use keylane_source::{
 };
 
 use super::key_rule::KeyRule;
+use super::last_read::LastRead;
 use super::ledger::{Inheritance, QueueRecord, Untrusted, Witness};
 use super::millis;
 use super::outage::Outage;
@@ -186,6 +187,12 @@ impl Keeper {
     pub(super) fn seek(&mut self, queue: QueueId, to: SeekTo) {
         if let Some(tenure) = self.tenures.get_mut(&queue) {
             tenure.seek(to);
+        }
+    }
+
+    pub(super) fn set_last_read(&mut self, queue: QueueId, last_read: Option<LastRead>) {
+        if let Some(tenure) = self.tenures.get_mut(&queue) {
+            tenure.set_last_read(last_read);
         }
     }
 

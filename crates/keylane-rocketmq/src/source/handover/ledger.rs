@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::Xxh3;
 
 use super::key_rule::ByKey;
+use super::last_read::LastRead;
 use super::stream::Stream;
 use super::token::Token;
 
@@ -55,6 +56,8 @@ pub(super) struct QueueRecord {
     /// trusted, so that an upgrade redelivers nothing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) stream: Option<Stream>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) last_read: Option<LastRead>,
     /// The record's offset in the state topic. It is set when the record is read.
     #[serde(skip)]
     pub(super) place: u64,
@@ -117,6 +120,8 @@ pub(super) struct Inheritance {
     /// The highest token that an earlier owner is known to have used.
     pub(super) highest: Token,
     pub(super) record: Result<QueueRecord, Untrusted>,
+    /// What the owner that committed the broker's offset had seen, even if its list is not trusted.
+    pub(super) last_read: Option<LastRead>,
 }
 
 /// Why a new owner has no record to start from.
@@ -140,7 +145,8 @@ pub(super) fn inherit(
     evidence: &mut impl Evidence,
 ) -> Result<Inheritance, SourceError> {
     let slot = evidence.slot()?;
-    let without = |why| Inheritance { slot, place: None, highest: slot, record: Err(why) };
+    let without =
+        |why| Inheritance { slot, place: None, highest: slot, record: Err(why), last_read: None };
     // Check the members before reading the records. A member without the state topic is then either
     // still listed, or has left and is recorded in the topic.
     let has_only_insiders = evidence.has_only_insiders();
@@ -166,7 +172,9 @@ pub(super) fn inherit(
             false => choose(&records, committed, evidence).cloned(),
         };
         let highest = records.last().map_or(slot, |it| it.token);
-        Inheritance { slot, place: records.first().map(|it| it.place), highest, record }
+        let committer = records.iter().rfind(|record| record.stored_offset() == committed);
+        let last_read = committer.and_then(|record| record.last_read);
+        Inheritance { slot, place: records.first().map(|it| it.place), highest, record, last_read }
     }))
 }
 

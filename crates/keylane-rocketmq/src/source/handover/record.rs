@@ -76,11 +76,12 @@ mod tests {
     use super::*;
 
     /// Never change these files: later releases must read them.
-    const SAMPLES: [&str; 4] = [
+    const SAMPLES: [&str; 5] = [
         include_str!("../../../tests/samples/handover-0.1.7.jsonl"),
         include_str!("../../../tests/samples/handover-0.1.8.jsonl"),
         include_str!("../../../tests/samples/handover-by-key-0.1.8.jsonl"),
         include_str!("../../../tests/samples/handover-0.1.9.jsonl"),
+        include_str!("../../../tests/samples/handover-0.2.0.jsonl"),
     ];
 
     fn decode(text: &str) -> Option<(Record, String)> {

@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use keylane_source::{Fetch, QueueId, SeekTo};
 
+use super::last_read::LastRead;
 use super::ledger::{Inheritance, QueueRecord, Witness};
 use super::token::Token;
 
@@ -19,6 +20,7 @@ pub(super) struct Tenure {
     published: Token,
     sealed: Token,
     witness: Option<Witness>,
+    last_read: Option<LastRead>,
     /// How far the queue was read. A filter can take this past the last message.
     position: u64,
     /// The watermark of the last commit.
@@ -41,6 +43,7 @@ impl Tenure {
             published: first,
             sealed: first,
             witness: record.and_then(|it| it.witness),
+            last_read: inheritance.last_read,
             position: 0,
             watermark,
             read: record.filter(|it| it.held_back).map(|it| it.stored_offset()..watermark + 1),
@@ -66,6 +69,10 @@ impl Tenure {
         if self.witness.is_none_or(|known| known.offset < witness.offset) {
             self.witness = Some(witness);
         }
+    }
+
+    pub(super) fn set_last_read(&mut self, last_read: Option<LastRead>) {
+        self.last_read = last_read;
     }
 
     /// Records a seek. Unless the seek goes to the watermark, the next commit writes a record to
@@ -106,6 +113,7 @@ impl Tenure {
             by_key: None,
             witness: self.witness,
             stream: None,
+            last_read: self.last_read,
             place: 0,
             stored_ms: 0,
         })

@@ -82,9 +82,16 @@ fn expect_concurrent_lookups(queues: u32, expected: usize) {
     let writer =
         Writer::start(&config, Arc::clone(&requests), || Err(writer::no_response_error())).unwrap();
     let (topic, waker) = (config.state_topic.as_ref().unwrap(), SourceWaker::noop());
-    let mut handover =
-        Handover::with_writer(&config, topic, waker, UnlockHolds::new(|| ()), requests, writer)
-            .unwrap();
+    let mut handover = Handover::with_writer(
+        &config,
+        topic,
+        waker,
+        UnlockHolds::new(|| ()),
+        Witnesses::default(),
+        requests,
+        writer,
+    )
+    .unwrap();
     for queue in (0..queues).map(|index| QueueId::on_broker("t", "a", index)) {
         let event = SourceEvent::LookedUp { queue, committed: Committed::None };
         handover.shared.keeper.lock().observe(event);

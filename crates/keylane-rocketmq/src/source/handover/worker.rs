@@ -15,7 +15,8 @@ use keylane_source::{QueueId, SourceError};
 use parking_lot::Mutex;
 
 use super::keeper::{Lookup, PUBLISH_TIMEOUT};
-use super::ledger::{self, Evidence, QueueRecord, Witness};
+use super::last_read::LastRead;
+use super::ledger::{self, Evidence, Inheritance, QueueRecord, Witness};
 use super::reader::{self, Search, Topic};
 use super::record::Record;
 use super::requests::Requests;
@@ -26,6 +27,7 @@ use super::{Shared, member_mark, millis};
 use crate::Config;
 use crate::client::now_ms;
 use crate::config::StateTopic;
+use crate::source::fetch::witness::Witnesses;
 use crate::source::locks::UnlockHolds;
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -61,6 +63,7 @@ impl Job {
 pub(super) struct Context {
     shared: Arc<Shared>,
     holds: UnlockHolds,
+    witnesses: Witnesses,
     requests: Arc<dyn Requests>,
     group: String,
     topic: StateTopic,
@@ -92,6 +95,7 @@ impl Context {
     pub(super) fn new(
         shared: Arc<Shared>,
         holds: UnlockHolds,
+        witnesses: Witnesses,
         requests: Arc<dyn Requests>,
         config: &Config,
         topic: &StateTopic,
@@ -101,6 +105,7 @@ impl Context {
         Self {
             shared,
             holds,
+            witnesses,
             requests,
             group,
             topic,
@@ -194,7 +199,18 @@ impl Worker {
         let mut inspection = Inspection { worker: self, queue: lookup.queue, locked_at };
         let result = ledger::inherit(lookup.committed.map(|it| it.get()), &mut inspection);
         let result = result.map_err(|error| self.context.advise(&error));
+        if let Ok(inheritance) = &result {
+            self.pass_on_last_read(lookup.queue, inheritance, locked_at);
+        }
         self.context.shared.update(|keeper| keeper.inspected(lookup, result, now_ms()));
+    }
+
+    /// Has the queue's first pull check that the previous owner's last message is still there.
+    fn pass_on_last_read(&self, queue: QueueId, inheritance: &Inheritance, locked_at: Instant) {
+        let Some(stamp) = inheritance.last_read.and_then(LastRead::stamp) else { return };
+        let checked = inheritance.record.as_ref().ok().and_then(|record| record.witness);
+        let is_verified = checked.is_some_and(|witness| witness.offset >= stamp.offset.get());
+        self.context.witnesses.inherit(queue, stamp, is_verified, locked_at);
     }
 
     fn seal(&self, queue: QueueId, token: Token, hint: Option<u64>) {

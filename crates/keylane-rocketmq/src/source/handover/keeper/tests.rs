@@ -36,6 +36,7 @@ fn settle(keeper: &mut Keeper) -> (Vec<u64>, String) {
                         highest: none,
                         place: None,
                         record: Err(Untrusted::NothingListed),
+                        last_read: None,
                     }),
                     0,
                 );

@@ -26,6 +26,7 @@ fn start() -> (Arc<Broker>, Worker) {
     let context = Context::new(
         shared,
         UnlockHolds::new(|| ()),
+        Witnesses::default(),
         requests,
         &config,
         config.state_topic.as_ref().unwrap(),
