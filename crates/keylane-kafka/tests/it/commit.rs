@@ -1,8 +1,10 @@
 //! Commit results are reported, and a restart continues from the committed offset.
 
-use keylane_kafka::{KafkaProducer, KafkaSource};
+use keylane_kafka::{KafkaProducer, KafkaSource, KafkaSourceBuilder};
 use keylane_source::{Committed, Output, Source, SourceEvent};
+use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
+use rdkafka::{ClientConfig, TopicPartitionList};
 use std::time::Duration;
 
 use crate::cluster::Cluster;
@@ -36,6 +38,37 @@ fn assert_at(committed: &Committed, at: u64, beside: &str) {
     assert_eq!((watermark.get(), metadata.as_str()), (at, beside));
 }
 
+/// Starts a member that knows the topic's id. Earlier commits lack that id, so their stored metadata
+/// differs from that of later ones. The id is known before the first message is delivered.
+fn with_topic_id(cluster: &Cluster, source: KafkaSourceBuilder, partitions: usize) -> Member {
+    cluster.fill(0, 0..1);
+    let mut member = Member::joined(source, partitions);
+    member.until("the topic's id is known", |m| m.count() == 1);
+    member
+}
+
+#[test]
+fn a_commit_has_the_topics_id_after_a_read_and_keeps_an_inherited_one() {
+    let cluster = Cluster::new(1);
+    let mut config = ClientConfig::new();
+    config.set("bootstrap.servers", cluster.servers()).set("group.id", "g");
+    let outsider: BaseConsumer = config.create().unwrap();
+    let commit_and_look_up = |member: &mut Member| {
+        member.commit(commit(queue(0), 0, "m")).unwrap();
+        let mut partitions = TopicPartitionList::new();
+        partitions.add_partition("t", 0);
+        let stored = outsider.committed_offsets(partitions, Duration::from_secs(60)).unwrap();
+        stored.elements()[0].metadata().to_owned()
+    };
+    let stamped = commit_and_look_up(&mut with_topic_id(&cluster, cluster.assigned(1), 1));
+    assert!(stamped.starts_with("m;topic-id="), "{stamped}");
+
+    let mut successor = Member::new(cluster.assigned(1));
+    successor.starts = false;
+    successor.until("the partition is assigned", |m| m.owned.len() == 1);
+    assert_eq!(commit_and_look_up(&mut successor), stamped);
+}
+
 #[test]
 fn a_refused_commit_says_so_and_the_next_one_works() {
     let cluster = Cluster::new(1);
@@ -61,7 +94,7 @@ fn a_refused_commit_says_so_and_the_next_one_works() {
 fn where_a_transactions_end_is_unknown_the_groups_offset_decides() {
     let cluster = Cluster::new(1);
     let outputs = KafkaProducer::builder(cluster.servers());
-    let mut member = Member::joined(cluster.source().outputs(outputs, "outputs"), 1);
+    let mut member = with_topic_id(&cluster, cluster.source().outputs(outputs, "outputs"), 1);
     let output = || vec![Output::to("t").with_payload("x")];
     member.commit_with(commit(queue(0), 2, ""), output()).unwrap();
     // Simulate a committed transaction whose response was lost. The mock stores no transactional
@@ -190,8 +223,8 @@ fn the_lookup_of_an_unknown_outcome_backs_off_at_either_isolation_level() {
     for level in ["read_committed", "read_uncommitted"] {
         let cluster = Cluster::new(1);
         let source = cluster.assigned(1).set("isolation.level", level);
-        let mut member =
-            Member::joined(source.outputs(KafkaProducer::builder(cluster.servers()), "id"), 1);
+        let source = source.outputs(KafkaProducer::builder(cluster.servers()), "id");
+        let mut member = with_topic_id(&cluster, source, 1);
         member.commit(commit(queue(0), 3, "m")).unwrap();
         cluster.fail(RDKafkaApiKey::EndTxn, &[RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNKNOWN]);
         let refused = RDKafkaRespErr::RD_KAFKA_RESP_ERR_GROUP_AUTHORIZATION_FAILED;
@@ -206,7 +239,7 @@ fn the_lookup_of_an_unknown_outcome_backs_off_at_either_isolation_level() {
 fn a_commit_whose_outcome_cannot_be_looked_up_is_reported_with_the_cause() {
     let cluster = Cluster::new(2);
     let outputs = KafkaProducer::builder(cluster.servers());
-    let mut member = Member::joined(cluster.assigned(2).outputs(outputs, "id"), 2);
+    let mut member = with_topic_id(&cluster, cluster.assigned(2).outputs(outputs, "id"), 2);
     member.commit(commit(queue(0), 3, "m")).unwrap();
     cluster.fail(RDKafkaApiKey::EndTxn, &[RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNKNOWN]);
     let refused = RDKafkaRespErr::RD_KAFKA_RESP_ERR_GROUP_AUTHORIZATION_FAILED;
@@ -240,9 +273,7 @@ fn a_transaction_does_not_overtake_an_older_commit_of_its_partition() {
 #[test]
 fn metadata_that_is_too_long_halves_the_limit_once_for_all_partitions() {
     let cluster = Cluster::new(2);
-    cluster.fill(0, 0..1);
-    let mut member = Member::joined(cluster.assigned(2), 2);
-    member.until("the topic's id is known", |m| m.count() == 1);
+    let mut member = with_topic_id(&cluster, cluster.assigned(2), 2);
     let refused = RDKafkaRespErr::RD_KAFKA_RESP_ERR_OFFSET_METADATA_TOO_LARGE;
     cluster.fail(RDKafkaApiKey::OffsetCommit, &[refused]);
     member.source.commit(commit(queue(0), 1, &"m".repeat(2_000)));
