@@ -6,8 +6,7 @@ use keylane::{Consumer, Message, listen};
 
 // Runs on 64 threads. Ann's changes stay in order, and Bob does not wait for them.
 fn apply(change: &Message) -> anyhow::Result<()> {
-    let account = str::from_utf8(change.key().unwrap_or_default())?;
-    println!("{account}: {}", str::from_utf8(change.payload().unwrap_or_default())?);
+    println!("{}: {}", change.key_text()?, change.payload_text()?);
     Ok(()) // An error is logged and retried, and only its key waits.
 }
 

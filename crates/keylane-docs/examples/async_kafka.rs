@@ -17,9 +17,7 @@ async fn main() -> anyhow::Result<()> {
     env_logger::init();
     let source = KafkaSource::builder("localhost:9092", "billing").subscribe(["orders"]).build()?;
     let listener = listen::async_handler(Pool, bill).open_max(32); // Your pool's size.
-    let consumer = Consumer::builder(source).start(listener)?;
-    let stopper = consumer.stopper();
-    ctrlc::set_handler(move || stopper.interrupt())?;
+    let consumer = Consumer::builder(source).stop_on_signal(true).start(listener)?;
     println!("{}", consumer.stopped().await?);
     Ok(())
 }

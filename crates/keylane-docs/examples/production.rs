@@ -13,7 +13,7 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 
 /// The payload is `[id, state, version]` in JSON.
 fn row(message: &Message) -> Result<(String, String, i64)> {
-    Ok(serde_json::from_slice(message.payload().context("a tombstone")?)?)
+    Ok(serde_json::from_str(message.payload_text()?)?)
 }
 
 async fn store(message: Message, pool: Pool) -> Result<()> {
@@ -51,10 +51,10 @@ async fn main() -> Result<()> {
         .call_timeout(Duration::from_secs(20))
         .failure(FailurePolicy::default().give_up_after(Duration::from_secs(600)))
         .dead_letters(KafkaDeadLetters::new(producer, "orders-dead"))
+        .stop_on_signal(true)
         .start(listen::async_handler(pool.build()?, store).open_max(32))?;
-    let (stopper, consumer) = (consumer.stopper(), Arc::new(consumer));
-    ctrlc::set_handler(move || stopper.interrupt())?;
 
+    let consumer = Arc::new(consumer);
     let probed = Arc::clone(&consumer);
     let live = async move || match tokio::task::spawn_blocking(move || probed.health()).await {
         Ok(health) if health.live => StatusCode::OK,

@@ -15,10 +15,8 @@ fn main() -> anyhow::Result<()> {
         .subscribe("orders", "*")
         .key(KeyFrom::Keys) // KEYS holds the entity's id, such as an order number.
         .state_topic("billing-state"); // Stores what is finished, so a deploy repeats nothing.
-    let source = RocketMqSource::new(config)?;
-    let consumer = Consumer::builder(source).shards(64).start(listen::handler(bill))?;
-    let stopper = consumer.stopper();
-    ctrlc::set_handler(move || stopper.interrupt())?;
+    let builder = Consumer::builder(RocketMqSource::new(config)?).shards(64);
+    let consumer = builder.stop_on_signal(true).start(listen::handler(bill))?;
     println!("{}", consumer.wait()?);
     Ok(())
 }

@@ -26,7 +26,10 @@ fn the_first_program_says_why_its_listener_fails() {
     let line = receiver.recv_timeout(Duration::from_secs(30));
     child.kill().and_then(|()| child.wait()).unwrap();
     let line = line.expect("it stays silent").unwrap();
-    assert!(line.contains("offset 0, key (hidden)") && line.contains("invalid utf-8"), "{line}");
+    assert!(
+        line.contains("offset 0, key (hidden)") && line.contains("payload is not UTF-8"),
+        "{line}"
+    );
 }
 
 #[test]

@@ -24,12 +24,12 @@ fn main() -> Result<(), Box<dyn Error>> {
         .set("security.protocol", "sasl_ssl")
         .oauth_token(move || token_of(&command))
         .build()?;
-    let consumer = Consumer::builder(source).start(listen::handler(|message: &Message| {
-        println!("{message:?}");
-        Outcome::Done
-    }))?;
-    let stopper = consumer.stopper();
-    ctrlc::set_handler(move || stopper.interrupt())?;
+    let consumer = Consumer::builder(source).stop_on_signal(true).start(listen::handler(
+        |message: &Message| {
+            println!("{message:?}");
+            Outcome::Done
+        },
+    ))?;
     println!("{}", consumer.wait()?);
     Ok(())
 }

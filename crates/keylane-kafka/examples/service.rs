@@ -13,9 +13,7 @@ async fn main() -> Result<(), BoxError> {
         println!("{message:?}"); // Await your database here.
         Outcome::Done
     });
-    let consumer = Consumer::builder(source).start(listener)?;
-    let stopper = consumer.stopper();
-    ctrlc::set_handler(move || stopper.interrupt())?;
+    let consumer = Consumer::builder(source).stop_on_signal(true).start(listener)?;
     println!("{}", consumer.stopped().await?);
     Ok(())
 }

@@ -105,7 +105,7 @@ impl<S> Call<S> {
     pub fn attempt(&self) -> u32 {
         match &self.context {
             Context::Engine(context) => context.attempt(),
-            Context::Test(_) => self.message.attempts().saturating_add(1),
+            Context::Test(_) => self.message.broker_redeliveries().saturating_add(1),
         }
     }
 
@@ -274,7 +274,7 @@ impl<S> Call<S> {
         }
     }
 
-    /// Sets the message. The attempt is one more than its [`attempts`](Message::with_attempts).
+    /// Sets the message. The attempt is one more than its [redeliveries](Message::with_broker_redeliveries).
     #[must_use]
     pub fn with_message(self, message: Message) -> Self {
         Self { message, ..self }

@@ -276,7 +276,7 @@ impl Routing {
     pub(crate) fn tenant<'a>(&self, message: &'a Message) -> Option<Cow<'a, [u8]>> {
         match &self.tenant {
             Some(field) => self.find(field, message).ok()?,
-            None => self.topics_are_tenants.then(|| message.original_topic().as_bytes().into()),
+            None => self.topics_are_tenants.then(|| message.topic().as_bytes().into()),
         }
     }
 

@@ -128,8 +128,6 @@ fn per_message(outcome: BatchOutcome, messages: usize) -> Result<Vec<Handled>, B
     Ok(match outcome {
         BatchOutcome::Done => done(messages).collect(),
         BatchOutcome::DoneFirst(count) if (1..=messages).contains(&count) => done(count).collect(),
-        #[expect(deprecated, reason = "still supported")]
-        BatchOutcome::DoneThrough(index) if index < messages => done(index + 1).collect(),
         BatchOutcome::FailedAt { index, error } if index < messages => {
             done(index).chain([Err(error)]).collect()
         }

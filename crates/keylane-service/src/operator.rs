@@ -92,11 +92,6 @@ impl Operator {
         self.directory().into_members(&self.link)
     }
 
-    #[deprecated(note = "use `members`")]
-    pub fn overview(&self) -> serde_json::Value {
-        serde_json::json!(self.members())
-    }
-
     /// Returns the capabilities of the running members, or of the most recent member if none is
     /// running.
     pub fn abilities(&self) -> Vec<Abilities> {

@@ -68,6 +68,7 @@ pub mod redrive;
 mod source;
 #[doc(hidden)]
 pub mod states;
+mod text_error;
 #[cfg(feature = "text-file")]
 #[doc(hidden)]
 pub mod text_file;
@@ -88,5 +89,6 @@ pub use queue::QueueId;
 pub use source::{
     Commit, CommitTag, FetchLimits, SeekTo, Source, SourceStatus, SourceWaker, Traffic,
 };
+pub use text_error::TextError;
 pub use topic_client::{TopicClient, read_range};
 pub use trace::{MessageTrace, MessageTracer};

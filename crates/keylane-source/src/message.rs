@@ -5,6 +5,7 @@ use std::fmt;
 
 use bytes::Bytes;
 
+use crate::text_error::{Part, TextError};
 use crate::{Headers, Offset, QueueId};
 
 /// The value of `Message::timestamp_ms` for a message without a timestamp.
@@ -39,7 +40,7 @@ pub struct Message {
     queue: QueueId,
     offset: Offset,
     timestamp_ms: i64,
-    attempts: u32,
+    broker_redeliveries: u32,
 }
 
 /// The contents of a message, for [`Message::from_parts`]. The default is empty.
@@ -53,12 +54,12 @@ pub struct MessageParts {
     pub headers: Headers,
     /// The timestamp in milliseconds since 1970 (UTC), if the broker provides one.
     pub timestamp_ms: Option<i64>,
-    /// The number of attempts before this process received the message.
-    pub attempts: u32,
+    /// The number of [the broker's redeliveries](Message::broker_redeliveries).
+    pub broker_redeliveries: u32,
 }
 
 impl Message {
-    /// Creates a message without key, payload, headers, timestamp or earlier attempts.
+    /// Creates a message without key, payload, headers, timestamp or redeliveries.
     pub fn new(queue: QueueId, offset: Offset) -> Self {
         Self {
             key: None,
@@ -67,7 +68,7 @@ impl Message {
             queue,
             offset,
             timestamp_ms: NO_TIMESTAMP,
-            attempts: 0,
+            broker_redeliveries: 0,
         }
     }
 
@@ -84,9 +85,9 @@ impl Message {
     /// ```
     #[inline]
     pub fn from_parts(queue: QueueId, offset: Offset, parts: MessageParts) -> Self {
-        let MessageParts { key, payload, headers, timestamp_ms, attempts } = parts;
+        let MessageParts { key, payload, headers, timestamp_ms, broker_redeliveries } = parts;
         let timestamp_ms = timestamp_ms.unwrap_or(NO_TIMESTAMP);
-        Self { key, payload, headers, queue, offset, timestamp_ms, attempts }
+        Self { key, payload, headers, queue, offset, timestamp_ms, broker_redeliveries }
     }
 
     /// Sets the key. An empty key differs from no key.
@@ -117,15 +118,15 @@ impl Message {
         self
     }
 
-    /// Sets the number of attempts before this process received the message (RocketMQ's
-    /// `reconsumeTimes`). Default 0.
+    /// Sets the number of [the broker's redeliveries](Self::broker_redeliveries). Default 0.
     #[must_use]
-    pub fn with_attempts(mut self, attempts: u32) -> Self {
-        self.attempts = attempts;
+    pub fn with_broker_redeliveries(mut self, count: u32) -> Self {
+        self.broker_redeliveries = count;
         self
     }
 
     /// The queue that the message was read from.
+    #[doc(alias("partition"))]
     pub fn queue(&self) -> QueueId {
         self.queue
     }
@@ -155,12 +156,6 @@ impl Message {
         named.and_then(|name| str::from_utf8(name).ok()).unwrap_or(topic)
     }
 
-    /// An alias of [`topic`](Self::topic).
-    #[inline]
-    pub fn original_topic(&self) -> &str {
-        self.topic()
-    }
-
     /// The message's offset in its queue.
     pub fn offset(&self) -> Offset {
         self.offset
@@ -171,14 +166,35 @@ impl Message {
         self.key.as_deref()
     }
 
+    /// Returns the key as text.
+    ///
+    /// # Errors
+    ///
+    /// The message has no key, or the key is not UTF-8.
+    #[doc(alias("key_str"))]
+    pub fn key_text(&self) -> Result<&str, TextError> {
+        Part::Key.text(self.key())
+    }
+
     /// The key as shared bytes, to keep it without a copy.
     pub fn key_bytes(&self) -> Option<&Bytes> {
         self.key.as_ref()
     }
 
     /// Returns the payload, or `None` for a tombstone. An empty payload is `Some`.
+    #[doc(alias("body", "value"))]
     pub fn payload(&self) -> Option<&[u8]> {
         self.payload.as_deref()
+    }
+
+    /// Returns the payload as text.
+    ///
+    /// # Errors
+    ///
+    /// The message is a tombstone, or the payload is not UTF-8.
+    #[doc(alias("payload_str", "text"))]
+    pub fn payload_text(&self) -> Result<&str, TextError> {
+        Part::Payload.text(self.payload())
     }
 
     /// The payload as shared bytes, to keep it without a copy.
@@ -187,18 +203,24 @@ impl Message {
     }
 
     /// The headers, in the order in which the producer set them.
+    #[doc(alias("header", "properties"))]
     pub fn headers(&self) -> &Headers {
         &self.headers
     }
 
     /// Returns the timestamp in milliseconds since 1970 (UTC), if the broker provides one.
+    #[doc(alias("timestamp"))]
     pub fn timestamp_ms(&self) -> Option<i64> {
         (self.timestamp_ms != NO_TIMESTAMP).then_some(self.timestamp_ms)
     }
 
-    /// The number of attempts before this process received the message.
-    pub fn attempts(&self) -> u32 {
-        self.attempts
+    /// Returns how often the broker has redelivered the message: RocketMQ's `reconsumeTimes`.
+    ///
+    /// Keylane's own retries do not change it. A listener's context has the number of the current
+    /// `attempt`.
+    #[doc(alias("getReconsumeTimes", "reconsume_times"))]
+    pub fn broker_redeliveries(&self) -> u32 {
+        self.broker_redeliveries
     }
 
     /// Returns the total size of key, payload and headers in bytes, which counts against the memory
@@ -279,11 +301,25 @@ mod tests {
     }
 
     #[test]
+    fn a_text_error_names_the_part_and_its_fault() {
+        let valid = message().with_key("").with_payload("é");
+        assert_eq!([valid.key_text(), valid.payload_text()], [Ok(""), Ok("é")]);
+        let errors = |message: Message| {
+            [message.key_text(), message.payload_text()].map(|text| text.unwrap_err().to_string())
+        };
+        let absent = ["the message has no key", "the message has no payload: it is a tombstone"];
+        assert_eq!(errors(message()), absent);
+        let binary = message().with_key(&b"\xff"[..]).with_payload(&b"ab\xff"[..]);
+        let invalid = ["the key is not UTF-8 at byte 0", "the payload is not UTF-8 at byte 2"];
+        assert_eq!(errors(binary), invalid);
+    }
+
+    #[test]
     fn only_a_retry_topic_has_messages_of_another_topic() {
         let original = |topic, named: Option<&'static [u8]>| {
             let headers = [(RETRY_TOPIC, named)].into_iter().collect();
             let message = Message::new(QueueId::on_broker(topic, "a", 0), Offset::ZERO);
-            message.with_headers(headers).original_topic().to_owned()
+            message.with_headers(headers).topic().to_owned()
         };
         assert_eq!(original("%RETRY%g", Some(b"orders")), "orders");
         // Dead letters also have `RETRY_TOPIC`, and keep it when an application republishes them.
@@ -303,14 +339,14 @@ mod tests {
             .with_payload(buffer.slice(2..5))
             .with_headers([(buffer.slice(5..6), Some(buffer.slice(6..8)))].into_iter().collect())
             .with_timestamp_ms(3)
-            .with_attempts(2);
+            .with_broker_redeliveries(2);
         let detached = message.detach();
         drop(message);
         assert!(buffer.is_unique(), "a detached message still points into the fetch buffer");
         assert_eq!(detached.key(), Some(&b"xx"[..]));
         assert_eq!(detached.payload(), Some(&b"xxx"[..]));
         assert_eq!(detached.headers().get("x"), Some(Some(&b"xx"[..])));
-        assert_eq!((detached.timestamp_ms(), detached.attempts()), (Some(3), 2));
+        assert_eq!((detached.timestamp_ms(), detached.broker_redeliveries()), (Some(3), 2));
     }
 
     #[test]

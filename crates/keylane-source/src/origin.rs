@@ -34,7 +34,7 @@ impl Message {
     ///
     /// let queue = QueueId::new("deposits", 0);
     /// let deposit = |at| Message::new(queue, Offset::new(at).unwrap()).with_payload("+5");
-    /// assert_eq!(deposit(7).origin_id(), deposit(7).with_attempts(3).origin_id());
+    /// assert_eq!(deposit(7).origin_id(), deposit(7).with_broker_redeliveries(3).origin_id());
     /// assert_ne!(deposit(7).origin_id(), deposit(8).origin_id());
     /// ```
     #[doc(alias("idempotency_key", "message_id"))]

@@ -8,7 +8,8 @@ use crate::{DeadLetter, Message};
 pub fn is_republished(message: &Message) -> bool {
     // Dead letters from RocketMQ's Java client have only `ORIGIN_MESSAGE_ID`.
     const MARKS: [&str; 2] = [DeadLetter::ORIGIN_OFFSET, "ORIGIN_MESSAGE_ID"];
-    message.attempts() > 0 || MARKS.iter().any(|name| message.headers().get(name).is_some())
+    message.broker_redeliveries() > 0
+        || MARKS.iter().any(|name| message.headers().get(name).is_some())
 }
 
 /// Returns RocketMQ's `KEYS` property, which distinguishes entities that share a sharding key.

@@ -32,6 +32,7 @@ fn main() -> Result<(), BoxError> {
     let count = Arc::clone(&handled);
     let consumer = Consumer::builder(log.source("changes", "billing")?)
         .stop_timeout(Duration::from_secs(10)) // The deadline of a stop by a stopper or a listener.
+        .stop_on_signal(true)
         .start(listen::each(move |_message, context| {
             work();
             if count.fetch_add(1, Relaxed) + 1 == most {
@@ -39,8 +40,6 @@ fn main() -> Result<(), BoxError> {
             }
             Ok(Outcome::Done)
         }))?;
-    let stopper = consumer.stopper();
-    ctrlc::set_handler(move || stopper.interrupt())?;
     println!("{MESSAGES} messages; Ctrl-C or SIGTERM ends it early");
     let report = consumer.wait()?;
 

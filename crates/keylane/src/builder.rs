@@ -40,6 +40,8 @@ pub struct ConsumerBuilder<S, M = ByKey> {
     has_shards: bool,
     /// If set, overrides the async listener's own `open_max`.
     open_max: Option<std::num::NonZeroUsize>,
+    #[cfg(feature = "signals")]
+    stops_on_signal: bool,
     sink: Option<Box<dyn DeadLetterSink>>,
     protections: Protections,
     mode: PhantomData<M>,

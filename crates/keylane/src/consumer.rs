@@ -126,10 +126,11 @@ impl fmt::Debug for Consumer {
 
 /// Requests a stop of a [`Consumer`]. Cheap to clone; does not keep the consumer running.
 #[derive(Clone)]
-pub struct Stopper(Arc<Shared>);
+pub struct Stopper(pub(crate) Arc<Shared>);
 
 impl Stopper {
-    /// Handles a signal such as Ctrl-C or SIGTERM. Does not block.
+    /// Handles a signal such as Ctrl-C or SIGTERM, for a program with its own handler. Otherwise,
+    /// use the builder's `stop_on_signal`. Does not block.
     ///
     /// The first call requests a [graceful stop](Self::stop_gracefully). A second call, on any
     /// clone, completes the stop within a second: finished messages are committed, and running

@@ -9,8 +9,7 @@
 //!
 //! // Runs on 64 threads. Ann's changes stay in order, and Bob does not wait for them.
 //! fn apply(change: &Message) -> anyhow::Result<()> {
-//!     let account = str::from_utf8(change.key().unwrap_or_default())?;
-//!     println!("{account}: {}", str::from_utf8(change.payload().unwrap_or_default())?);
+//!     println!("{}: {}", change.key_text()?, change.payload_text()?);
 //!     Ok(()) // An error is logged and retried, and only its key waits.
 //! }
 //!
@@ -27,10 +26,10 @@
 //! }
 //! ```
 //!
-//! With the features `kafka` and `tokio`, futures take the place of threads:
+//! With the features `kafka`, `tokio` and `signals`, futures take the place of threads:
 //!
 //! ```no_run
-//! # #[cfg(all(feature = "kafka", feature = "tokio"))]
+//! # #[cfg(all(feature = "kafka", feature = "tokio", feature = "signals"))]
 //! # mod program {
 //! use keylane::kafka::KafkaSource;
 //! use keylane::{Consumer, Message, listen};
@@ -48,9 +47,7 @@
 //!     env_logger::init();
 //!     let source = KafkaSource::builder("localhost:9092", "billing").subscribe(["orders"]).build()?;
 //!     let listener = listen::async_handler(Pool, bill).open_max(32); // Your pool's size.
-//!     let consumer = Consumer::builder(source).start(listener)?;
-//!     let stopper = consumer.stopper();
-//!     ctrlc::set_handler(move || stopper.interrupt())?;
+//!     let consumer = Consumer::builder(source).stop_on_signal(true).start(listener)?;
 //!     println!("{}", consumer.stopped().await?);
 //!     Ok(())
 //! }
@@ -64,7 +61,7 @@
 //! | --- | --- |
 //! | read from Kafka, RocketMQ, or a log in a folder | the features `kafka`, `rocketmq` and `log`, each with a module of its name |
 //! | turn a closure, a future or a type into a listener | [`listen`] |
-//! | report the result of a message | [`Outcome`], [`BatchOutcome`], [`Permanent`] |
+//! | report the result of a message | [`Outcome`], [`BatchOutcome`], or with `?`: [`Permanent`], [`Unavailable`], [`Throttled`] |
 //! | set an option | [`ConsumerBuilder`] |
 //! | configure retries | [`FailurePolicy`] |
 //! | protect a downstream service | [`CircuitBreaker`], [`Rate`], [`ConsumerBuilder::adaptive_concurrency`] |
@@ -121,15 +118,17 @@ mod delayed;
 mod error;
 mod health;
 mod listener;
+mod marked;
 mod metrics;
 mod observer;
 mod outcome;
-mod permanent;
 mod pipeline;
 mod reply;
 mod report;
 #[cfg(feature = "serde")]
 mod serialize;
+#[cfg(feature = "signals")]
+mod signals;
 mod sync;
 mod telemetry;
 mod text;
@@ -152,12 +151,12 @@ pub use listener::{
     Executor, IntoListener, Listener, OrderlyContext, OrderlyListener, OrderlyStatus, TestCall,
     listen,
 };
+pub use marked::{Permanent, Throttled, Unavailable};
 pub use metrics::{
     BreakerState, CrashMetrics, FlowMetrics, Latency, Metrics, QueueMetrics, ShardMetrics,
 };
 pub use observer::{Event, HeldBy, Observer};
-pub use outcome::{BatchHandled, BatchOutcome, BoxError, Deferred, Handled, Outcome, Unavailable};
-pub use permanent::Permanent;
+pub use outcome::{BatchHandled, BatchOutcome, BoxError, Deferred, Handled, Outcome};
 pub use pipeline::CancelReason;
 pub use reply::Reply;
 pub use report::{Abandoned, Holding, HoldingState, QueueReport, ShownKey, StopReport};
@@ -179,5 +178,5 @@ pub use keylane_source as source;
 pub use keylane_source::redrive;
 pub use keylane_source::{
     Ack, DeadLetter, DeadLetterReason, DeadLetterSink, Headers, Message, Offset, Output, Position,
-    QueueId, SeekTo, Watermark,
+    QueueId, SeekTo, TextError, Watermark,
 };

@@ -63,10 +63,6 @@ pub struct Metrics {
     pub in_flight_bytes_max: u64,
     /// Messages fetched and waiting for budget.
     pub backlog: u64,
-    /// A deprecated alias of [`backlog`](Self::backlog).
-    #[deprecated(note = "use `backlog`")]
-    #[cfg_attr(feature = "serde", serde(skip))]
-    pub stashed: u64,
     /// Messages in flight that wait for room in a full channel.
     pub overflow: u64,
     /// Lanes with waiting messages.
@@ -200,10 +196,6 @@ pub struct QueueMetrics {
     pub in_flight: u64,
     /// Messages waiting for budget.
     pub backlog: u64,
-    /// A deprecated alias of [`backlog`](Self::backlog).
-    #[deprecated(note = "use `backlog`")]
-    #[cfg_attr(feature = "serde", serde(skip))]
-    pub stashed: u64,
     /// Registered messages from the watermark to the newest one.
     pub span: u64,
     /// How long ago the first unfinished message was fetched; `None` while there is none.

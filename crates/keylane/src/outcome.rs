@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use keylane_source::Output;
 
+use crate::marked::Unavailable;
+
 /// Any error. `?` converts into it.
 pub type BoxError = Box<dyn Error + Send + Sync>;
 
@@ -69,7 +71,7 @@ pub enum Outcome {
     /// To get the same effect with `?`, use [`Permanent`](crate::Permanent).
     Malformed(String),
     /// The downstream service is unavailable, which is not the message's fault. Made by
-    /// [`unavailable`](Self::unavailable).
+    /// [`unavailable`](Self::unavailable). With `?`, use [`Unavailable`] as the error.
     Unavailable(Unavailable),
     /// Like [`TryLater`](Self::TryLater), but also starts no call for the message's tenant during
     /// the delay, at most a day. Without tenants this is [`HoldAll`](Self::HoldAll).
@@ -84,6 +86,8 @@ pub enum Outcome {
     /// This is [`TryLater`](Self::TryLater) as long as other calls succeed. Once the first calls of
     /// three keys in a row are throttled, only a few of the tenant's calls start, as probes. If the
     /// probes are throttled too, the tenant is [held](Self::HoldTenant) for the rest of the delay.
+    ///
+    /// To get the same effect with `?`, use [`Throttled`](crate::Throttled).
     Throttled(Duration),
 }
 
@@ -104,18 +108,8 @@ impl Outcome {
     /// assert_eq!(outcome.to_string(), "unavailable: HTTP 503");
     /// ```
     pub fn unavailable(error: impl Into<String>, retry_after: Option<Duration>) -> Self {
-        Self::Unavailable(Unavailable { error: error.into(), retry_after })
+        Self::Unavailable(Unavailable::new(error.into()).with_retry_after(retry_after))
     }
-}
-
-/// The details of [`Outcome::Unavailable`].
-#[derive(Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Unavailable {
-    /// The error that the listener observed.
-    pub error: String,
-    /// The delay that the service has requested, if any.
-    pub retry_after: Option<Duration>,
 }
 
 /// A placeholder for a ticket's result, created by [`Context::defer`](crate::Context::defer).
@@ -150,9 +144,6 @@ pub enum BatchOutcome {
     /// A result for each message, in order. Report a success only if its effects are durable: if a
     /// failure has rolled back the batch's transaction, return `Err` instead.
     Each(Vec<Handled>),
-    /// The messages up to and including this index are finished.
-    #[deprecated(note = "use `DoneFirst(index + 1)`")]
-    DoneThrough(usize),
     /// [`Outcome::TryLater`] for every message.
     TryLater(Duration),
 }
@@ -179,7 +170,7 @@ impl fmt::Display for Outcome {
             Self::Deferred(_) => f.write_str("deferred"),
             Self::Reject(reason) => write!(f, "rejected: {reason}"),
             Self::Malformed(reason) => write!(f, "malformed: {reason}"),
-            Self::Unavailable(Unavailable { error, .. }) => write!(f, "unavailable: {error}"),
+            Self::Unavailable(error) => write!(f, "unavailable: {error}"),
             Self::HoldTenant(delay) => write!(f, "hold the tenant for {delay:?}"),
             Self::Throttled(delay) => write!(f, "throttled for {delay:?}"),
             Self::HoldAll(delay) => write!(f, "hold all calls for {delay:?}"),

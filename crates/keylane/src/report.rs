@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use keylane_source::{Offset, QueueId, Watermark};
 
-use crate::telemetry::{HOT, HotKey};
+use crate::telemetry::{HOT, HotKey, outstanding};
 
 /// A printable key: escaped if it is not text, and hidden with
 /// [`hide_keys`](crate::ConsumerBuilder::hide_keys).
@@ -277,7 +277,7 @@ impl fmt::Display for StopReport {
         if self.abandoned_hooks > 0 {
             write!(f, "; on_stop has not returned on {} of the shards", self.abandoned_hooks)?;
         }
-        for hot in self.hot_keys.iter().filter(|hot| hot.busy >= HOT) {
+        for hot in outstanding(&self.hot_keys) {
             write!(f, "; {hot}")?;
         }
         for QueueReport { queue, committed, unfinished, commit_error, not_read, .. } in &self.queues

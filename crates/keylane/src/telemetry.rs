@@ -14,7 +14,7 @@ mod traces;
 #[cfg(feature = "metrics")]
 pub(crate) use exporter::{Exported, Exporter};
 pub use hot_keys::HotKey;
-pub(crate) use hot_keys::{HOT, HotKeys, hottest, time_of};
+pub(crate) use hot_keys::{HOT, HotKeys, hottest, outstanding, time_of};
 #[cfg(not(feature = "metrics"))]
 pub(crate) use no_exporter::Exporter;
 #[cfg(feature = "metrics")]

@@ -526,7 +526,7 @@ fn key_headers_and_attempts() {
         let mut member = Member::reading(config(&cluster).key(key), &[queue]);
         let message = member.fetch().messages.remove(0);
         assert_eq!(message.key(), Some(expected.as_bytes()));
-        assert_eq!(message.attempts(), 3);
+        assert_eq!(message.broker_redeliveries(), 3);
         assert_eq!(message.headers().get("trace"), Some(Some(&b"4f"[..])));
         assert!(member.close().1.is_ok());
     }

@@ -459,7 +459,7 @@ fn a_backlog_of_dead_letters_is_stored_in_order() {
     assert!(letters.iter().map(Message::payload).eq(bodies.iter().map(|it| Some(it.as_bytes()))));
     for letter in letters {
         let topic = letter.headers().get("DLQ_ORIGIN_TOPIC").flatten();
-        assert_eq!((letter.attempts(), topic), (3, Some(real.topic.as_bytes())));
+        assert_eq!((letter.broker_redeliveries(), topic), (3, Some(real.topic.as_bytes())));
     }
     assert!(reader.close().1.is_ok());
 }

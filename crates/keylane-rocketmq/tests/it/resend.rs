@@ -101,7 +101,7 @@ fn real_broker_resends_a_message_with_its_key_and_topic() {
     let second = calls.recv_timeout(Duration::from_secs(60)).unwrap();
     assert_eq!(second.queue().topic(), format!("%RETRY%{}", real.group));
     for message in [first, second] {
-        assert_eq!(message.original_topic(), real.topic);
+        assert_eq!(message.topic(), real.topic);
         assert_eq!(message.key(), Some(&b"account-7"[..]));
         assert_eq!(message.payload(), Some(&b"+100"[..]));
         assert_eq!(message.headers().get("UNIQ_KEY"), Some(Some(&b"U7"[..])));

@@ -233,7 +233,7 @@ fn a_handler_is_tested_as_a_function() {
     let call = Call::new(Hooks::default()).with_key("e").with_tenant("acme");
     let hook = |n| Hook { endpoint: "e".into(), n };
     assert!(record(hook(5), &call).is_err());
-    let retried = call.clone().with_message(call.message().clone().with_attempts(1));
+    let retried = call.clone().with_message(call.message().clone().with_broker_redeliveries(1));
     assert!(matches!(record_all(vec![hook(5)], BatchCall::new([retried])), BatchOutcome::Done));
     assert_eq!((call.lock().len(), call.tenant()), (1, Some(&b"acme"[..])));
     let cancelled = call.with_cancel_reason(CancelReason::Stopping);

@@ -73,7 +73,8 @@ impl Letter {
 
     /// Returns the number of failed attempts.
     pub fn attempts(&self) -> Option<u32> {
-        self.number(DeadLetter::ATTEMPTS).or(Some(self.0.attempts()).filter(|count| *count > 0))
+        self.number(DeadLetter::ATTEMPTS)
+            .or(Some(self.0.broker_redeliveries()).filter(|count| *count > 0))
     }
 
     /// Returns when the message was dead-lettered, in milliseconds since 1970 (UTC).
@@ -127,7 +128,13 @@ impl Letter {
         Message::from_parts(
             queue,
             offset,
-            crate::MessageParts { key, payload, headers, timestamp_ms: None, attempts: 0 },
+            crate::MessageParts {
+                key,
+                payload,
+                headers,
+                timestamp_ms: None,
+                broker_redeliveries: 0,
+            },
         )
     }
 

@@ -27,7 +27,7 @@ pub fn keys_and_payloads_come_as_they_were_sent<F: Fixture>() {
         assert_eq!(read.key_bytes(), sent.key.as_ref(), "key of {read:?}");
         let payload = read.payload_bytes().cloned().unwrap_or_default();
         assert_eq!(Some(payload), sent.payload, "payload of {read:?}");
-        assert_eq!(read.attempts(), 0, "attempts of {read:?}");
+        assert_eq!(read.broker_redeliveries(), 0, "attempts of {read:?}");
     }
 }
 

@@ -8,6 +8,7 @@ use keylane_source::{Message, Offset};
 use super::history::{Fault, Listener, Rebalance, Setup, Step};
 use super::judge::{Checked, Content, Judge, Record};
 use super::member::{GIVE_UP_AFTER, Member, OTHER_TOPIC, QUEUES, UNROUTABLE};
+use crate::marked::Mark;
 use crate::outcome::Outcome;
 use crate::pipeline::shard::{Next, Verdict};
 use crate::sim::Summary;
@@ -304,7 +305,7 @@ impl World {
                 Fault::Unavailable => decide(Outcome::unavailable("HTTP 503", None)),
                 Fault::Reject => decide(Outcome::Reject("HTTP 400".to_owned())),
                 Fault::Error => verdicts.suspend(&call, "an error", SUSPEND, false),
-                Fault::Permanent => verdicts.malformed_whole(&call, "no such column"),
+                Fault::Permanent => verdicts.marked_whole(&call, Mark::Permanent, "no such column"),
             }
         } else {
             for (queue, offset) in places() {

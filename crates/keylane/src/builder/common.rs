@@ -25,6 +25,8 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
             config,
             has_shards: false,
             open_max: None,
+            #[cfg(feature = "signals")]
+            stops_on_signal: false,
             sink: None,
             protections: super::Protections::default(),
             mode: PhantomData,
@@ -103,7 +105,12 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
         }
         self.config.adopt_default_order(self.source.default_order());
         let factory = factory.with_tracer(self.source.tracer());
-        Consumer::start(Box::new(self.source), self.config, self.sink, factory)
+        let start = || Consumer::start(Box::new(self.source), self.config, self.sink, factory);
+        #[cfg(feature = "signals")]
+        if self.stops_on_signal {
+            return crate::signals::start_with_handlers(start);
+        }
+        start()
     }
 
     /// Sets the start position in a topic that the group has never read. Default:
@@ -149,6 +156,20 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     #[doc(alias("backfill", "eof"))]
     pub fn stop_at_end(mut self, enable: bool) -> Self {
         self.config.stop_at_end = enable;
+        self
+    }
+
+    /// Stops the consumer gracefully on SIGTERM or Ctrl-C, as [`Stopper::interrupt`] does. Needs the
+    /// feature `signals`. Default: `false`.
+    ///
+    /// Once no such consumer runs any more, these signals end the process again. A program that
+    /// handles them itself calls `interrupt` from its own handler instead.
+    ///
+    /// [`Stopper::interrupt`]: crate::Stopper::interrupt
+    #[cfg(feature = "signals")]
+    #[doc(alias("sigterm", "ctrl_c", "graceful_shutdown", "handle_signals"))]
+    pub fn stop_on_signal(mut self, enable: bool) -> Self {
+        self.stops_on_signal = enable;
         self
     }
 
@@ -201,6 +222,7 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     ///     .dead_letters(sink);
     /// # }
     /// ```
+    #[doc(alias("max_retries", "max_attempts", "retries", "retry"))]
     pub fn failure(mut self, policy: FailurePolicy) -> Self {
         self.config.failure = policy;
         self
@@ -219,7 +241,7 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     ///     .failure(FailurePolicy::default().give_up_after(Duration::from_secs(600)));
     /// # builder.check().unwrap();
     /// ```
-    #[doc(alias("dlq"))]
+    #[doc(alias("dlq", "dead_letter_topic"))]
     pub fn dead_letters(mut self, sink: impl DeadLetterSink + 'static) -> Self {
         self.sink = Some(Box::new(sink));
         self

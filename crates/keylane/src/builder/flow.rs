@@ -26,7 +26,7 @@ impl<S, M> ConsumerBuilder<S, M> {
     /// # use std::time::Duration;
     /// let builder = builder.call_timeout(Duration::from_secs(30));
     /// ```
-    #[doc(alias = "deadline")]
+    #[doc(alias("deadline", "timeout"))]
     pub fn call_timeout(mut self, timeout: Duration) -> Self {
         self.config.flow.call_timeout = Some(timeout);
         self

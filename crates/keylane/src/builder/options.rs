@@ -200,8 +200,10 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     }
 
     fn cast<N>(self) -> ConsumerBuilder<S, N> {
-        let Self { source, config, has_shards, open_max, sink, protections, mode: _ } = self;
+        let Self { source, config, has_shards, open_max, sink, protections, .. } = self;
         ConsumerBuilder {
+            #[cfg(feature = "signals")]
+            stops_on_signal: self.stops_on_signal,
             source,
             config,
             has_shards,

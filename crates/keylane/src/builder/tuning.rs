@@ -8,7 +8,7 @@ use keylane_source::{Message, Source};
 use super::ConsumerBuilder;
 #[cfg(doc)]
 use crate::Consumer;
-use crate::config::{Mode, OutOfRange};
+use crate::config::OutOfRange;
 
 /// # Commits and rebalances
 impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
@@ -173,17 +173,6 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     /// to 1 GiB.
     pub fn stack_size(mut self, bytes: usize) -> Self {
         self.config.stack_size = bytes;
-        self
-    }
-}
-
-/// # Deprecated
-impl<S: Source + 'static> ConsumerBuilder<S> {
-    /// Sets the ordering mode. [`start`](Self::start) rejects `route_by` and `no_key` in a mode
-    /// without routing keys.
-    #[deprecated(note = "use `Consumer::in_mode(mode, source)`")]
-    pub fn mode(mut self, mode: Mode) -> Self {
-        self.config.mode = mode;
         self
     }
 }

@@ -167,5 +167,5 @@ impl Rule {
 
 /// Returns whether the message belongs to `topic`, directly or through RocketMQ's retry topic.
 pub(crate) fn is_of_topic(message: &Message, topic: &str) -> bool {
-    topic == message.queue().topic() || topic == message.original_topic()
+    topic == message.queue().topic() || topic == message.topic()
 }

@@ -50,9 +50,9 @@ impl Tenants {
 
     /// Makes each topic a tenant, so that [weights](Limits::weight) set priorities between topics.
     /// A message of RocketMQ's retry topic belongs to its [original
-    /// topic](Message::original_topic).
+    /// topic](Message::topic).
     pub fn by_topic() -> Self {
-        let topic = |it: &Message| Ok(Some(Bytes::copy_from_slice(it.original_topic().as_bytes())));
+        let topic = |it: &Message| Ok(Some(Bytes::copy_from_slice(it.topic().as_bytes())));
         Self { version: Some(BY_TOPIC), ..Self::by(topic) }
     }
 

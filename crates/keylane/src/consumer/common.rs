@@ -150,7 +150,7 @@ impl Consumer {
     /// # Errors
     ///
     /// Same as [`stop`](Self::stop).
-    #[doc(alias("graceful_shutdown", "sigterm"))]
+    #[doc(alias("graceful_shutdown"))]
     pub fn stop_gracefully(&self, deadline: Duration) -> Result<StopReport, Error> {
         self.threads.shared.request_graceful_stop("stop_gracefully was called", deadline);
         self.wait_for_end(deadline)
@@ -269,6 +269,7 @@ impl Consumer {
     /// let lag: u64 = consumer.metrics().queues.iter().filter_map(|queue| queue.lag).sum();
     /// # Ok::<(), Error>(())
     /// ```
+    #[doc(alias("stats"))]
     pub fn metrics(&self) -> Metrics {
         self.threads.source_loop.lock().metrics(self.threads.shared.clock.now())
     }

@@ -14,6 +14,7 @@ impl Consumer {
     ///
     /// A key is blocked if its next message has failed or is throttled, its call has run for a
     /// second, or 1,000 messages wait behind it.
+    #[doc(alias("stuck_keys"))]
     pub fn blocked_keys(&self, after: Option<(QueueId, Offset)>, limit: usize) -> Vec<BlockedKey> {
         self.threads.source_loop.lock().blocked_keys(after, limit, self.threads.shared.clock.now())
     }

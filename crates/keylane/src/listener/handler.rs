@@ -63,8 +63,7 @@ where
 /// # }
 ///
 /// async fn store(message: Message, pool: Pool) -> anyhow::Result<()> {
-///     let text = str::from_utf8(message.payload().unwrap_or_default());
-///     pool.insert(text.map_err(keylane::Permanent::new)?).await?;
+///     pool.insert(message.payload_text().map_err(keylane::Permanent::new)?).await?;
 ///     Ok(())
 /// }
 ///
@@ -124,7 +123,7 @@ where
 /// fn store(batch: &[Message], pool: &Pool) -> anyhow::Result<()> {
 ///     let mut rows = Vec::new();
 ///     for message in batch {
-///         rows.push(str::from_utf8(message.payload().unwrap_or_default()).map_err(Permanent::new)?);
+///         rows.push(message.payload_text().map_err(Permanent::new)?);
 ///     }
 ///     Ok(pool.insert(&rows)?)
 /// }

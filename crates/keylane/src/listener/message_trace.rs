@@ -72,8 +72,6 @@ impl BatchTrace {
         self.finish_each(|index| match handled {
             Ok(BatchOutcome::Done) => true,
             Ok(BatchOutcome::DoneFirst(count)) => index < *count && *count <= len,
-            #[expect(deprecated, reason = "still supported")]
-            Ok(BatchOutcome::DoneThrough(last)) => index <= *last && *last < len,
             Ok(BatchOutcome::FailedAt { index: failed, .. }) => index < *failed && *failed < len,
             Ok(BatchOutcome::Each(each)) => each.len() == len && succeeded(&each[index]),
             Ok(BatchOutcome::TryLater(_)) | Err(_) => false,
@@ -130,8 +128,11 @@ impl OrderlyListener for Tracing<dyn OrderlyListener> {
         // The context has only the first message's attempt number. The other messages have not
         // failed in this consumer, so use the attempt counts that the source reports for them.
         let start = |(index, message): (usize, &Message)| {
-            let attempt =
-                if index == 0 { context.attempt() } else { message.attempts().saturating_add(1) };
+            let attempt = if index == 0 {
+                context.attempt()
+            } else {
+                message.broker_redeliveries().saturating_add(1)
+            };
             self.tracer.start(message, attempt)
         };
         let trace = BatchTrace(messages.iter().enumerate().map(start).collect());

@@ -24,8 +24,8 @@ use keylane_source::{Message, Offset, QueueId};
 
 use super::message_trace::Tracing;
 use super::{Env, Tracer, Work};
+use crate::marked::Mark;
 use crate::outcome::BoxError;
-use crate::permanent::is_permanent;
 use crate::pipeline::{Call, CancelReason, CancelSignal, Verdict, Verdicts};
 use crate::text::error_chain;
 
@@ -86,7 +86,7 @@ pub struct OrderlyContext {
     attempt: u32,
     deadline: Option<Instant>,
     error: Option<String>,
-    is_permanent: bool,
+    mark: Option<Mark>,
     /// The call's cancellation signal; `None` in unit tests. A panic cannot leave it half updated,
     /// so the context stays unwind-safe.
     signal: Option<AssertUnwindSafe<CancelSignal>>,
@@ -102,7 +102,7 @@ impl OrderlyContext {
             attempt: call.attempt(0),
             deadline: call.deadline(),
             error: None,
-            is_permanent: false,
+            mark: None,
             signal: Some(AssertUnwindSafe(CancelSignal::new(env.shared, &call.runs[0].epoch))),
         }
     }
@@ -137,10 +137,12 @@ impl OrderlyContext {
     /// [`SuspendCurrentQueueAMoment`](OrderlyStatus::SuspendCurrentQueueAMoment) from this call.
     /// Logs, health and the dead letter show it. Other statuses ignore it. A
     /// [`Permanent`](crate::Permanent) error dead-letters its message instead of suspending the
-    /// key.
+    /// key. [`Unavailable`](crate::Unavailable) and [`Throttled`](crate::Throttled) also have their
+    /// usual effects.
     pub fn set_error(&mut self, error: impl Into<BoxError>) {
         let error = error.into();
-        (self.error, self.is_permanent) = (Some(error_chain(&*error)), is_permanent(&*error));
+        self.error = Some(error_chain(&*error));
+        self.mark = Mark::of(&*error);
     }
 
     /// Returns the queue of the messages.
@@ -281,9 +283,9 @@ pub(crate) fn settle(
         }
         (OrderlyStatus::SuspendCurrentQueueAMoment, _) => {
             let error = context.error.as_deref().unwrap_or("the listener suspended its lane");
-            match context.is_permanent {
-                true => verdicts.malformed_whole(call, error),
-                false => verdicts.suspend(call, error, suspend, false),
+            match context.mark {
+                Some(mark) => verdicts.marked_whole(call, mark, error),
+                None => verdicts.suspend(call, error, suspend, false),
             }
         }
     }
@@ -301,7 +303,7 @@ impl OrderlyContext {
             attempt: 1,
             deadline: None,
             error: None,
-            is_permanent: false,
+            mark: None,
             signal: None,
         }
     }

@@ -13,7 +13,7 @@ use crate::pipeline::{CancelSignal, Standalone};
 
 /// Creates the arguments of any kind of listener, without a consumer, a thread or a runtime.
 ///
-/// A message's attempt number is one more than its [`attempts`](Message::with_attempts).
+/// A message's attempt number is one more than its [redeliveries](Message::with_broker_redeliveries).
 ///
 /// ```
 /// use keylane::{Context, Handled, Message, Offset, Outcome, QueueId, TestCall};
@@ -22,7 +22,7 @@ use crate::pipeline::{CancelSignal, Standalone};
 ///     Ok(if context.attempt() < 3 { Outcome::Retry } else { Outcome::Done })
 /// }
 ///
-/// let message = Message::new(QueueId::new("orders", 0), Offset::ZERO).with_attempts(2);
+/// let message = Message::new(QueueId::new("orders", 0), Offset::ZERO).with_broker_redeliveries(2);
 /// let call = TestCall::new([message.clone()]);
 /// assert_eq!(handle(&message, &mut call.context()).unwrap(), Outcome::Done);
 /// ```

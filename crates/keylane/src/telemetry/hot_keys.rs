@@ -64,6 +64,13 @@ impl HotKey {
     }
 }
 
+/// Returns those of the [`hottest`] keys that are worth a mention: each took at least [`HOT`], and
+/// twice as long as the last one. Even keys are all busy if there are few per thread.
+pub(crate) fn outstanding(hottest: &[HotKey]) -> impl Iterator<Item = &HotKey> {
+    let usual = hottest.iter().skip(1).next_back().map_or(Duration::ZERO, |last| last.busy);
+    hottest.iter().filter(move |hot| hot.busy >= HOT.max(usual * 2))
+}
+
 impl fmt::Display for HotKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "key {} took {:.1?} of the last minute", self.key, self.busy)
@@ -288,6 +295,20 @@ mod tests {
         assert_eq!(asked, 100, "the others cost an addition");
         let charged = keys.last_minute(now).map(|(_, time)| time).sum::<Duration>();
         assert_eq!(charged + keys.uncharged, SECOND);
+    }
+
+    #[test]
+    fn only_keys_that_stand_out_are_mentioned() {
+        let mentioned = |seconds: &[u64]| {
+            let names: Vec<_> = (0..seconds.len()).map(|index| index.to_string()).collect();
+            let times = seconds.iter().map(|seconds| Duration::from_secs(*seconds));
+            let keys = names.iter().map(|name| Some(name.as_bytes())).zip(times);
+            outstanding(&hottest(keys, false)).count()
+        };
+        assert_eq!(mentioned(&[12, 11, 11, 10, 10, 10, 10, 9, 9, 9, 9, 8]), 0);
+        assert_eq!(mentioned(&[60, 30, 11, 10, 10, 10, 10, 9, 9, 9, 9, 8]), 2);
+        assert_eq!(mentioned(&[60]), 1);
+        assert_eq!(mentioned(&[5, 1]), 0);
     }
 
     #[test]

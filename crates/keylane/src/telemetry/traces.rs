@@ -227,8 +227,6 @@ impl Handling {
             Ok(BatchOutcome::Done) => Ok("done".to_owned()),
             Ok(BatchOutcome::TryLater(delay)) => Ok(Outcome::TryLater(*delay).to_string()),
             Ok(BatchOutcome::DoneFirst(count)) => Ok(format!("done: the first {count}")),
-            #[expect(deprecated, reason = "still supported")]
-            Ok(BatchOutcome::DoneThrough(index)) => Ok(format!("done: through index {index}")),
             Ok(BatchOutcome::FailedAt { index, error }) => {
                 Err(format!("failed at {index}: {error}"))
             }

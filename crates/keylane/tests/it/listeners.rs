@@ -256,7 +256,7 @@ fn a_factory_or_a_hook_that_does_not_return_is_an_event_and_a_state_of_health() 
 fn a_test_call_provides_the_context_of_every_listener_kind() {
     use crate::support::{PATIENCE, offset};
     let message = |at| Message::new(q(3), offset(at));
-    let call = keylane::TestCall::new([message(0).with_attempts(4), message(1)]);
+    let call = keylane::TestCall::new([message(0).with_broker_redeliveries(4), message(1)]);
     let (mut context, batch, orderly) = (call.context(), call.batch(), call.orderly_context());
     let (future, futures) = (call.async_context(), call.async_batch());
     assert_eq!([context.attempt(), orderly.attempt(), future.attempt()], [5; 3]);

@@ -49,7 +49,7 @@ fn delivered(queue: QueueId, words: &str, configure: fn(Builder) -> Builder) -> 
             let origin = (Bytes::from(DeadLetter::ORIGIN_OFFSET), Some(Bytes::from("0")));
             message
                 .with_payload(payload.to_owned())
-                .with_attempts((payload == "retried").into())
+                .with_broker_redeliveries((payload == "retried").into())
                 .with_headers((payload == "redriven").then_some(origin).into_iter().collect())
         });
     }

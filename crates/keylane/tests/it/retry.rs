@@ -124,7 +124,7 @@ fn exhausted_attempts_may_stop_the_consumer() {
 #[test]
 fn attempts_in_earlier_processes_count_where_the_source_reports_them() {
     let rig = Rig::with_queues(1);
-    let tried = Message::new(q(0), offset(0)).with_key("K").with_attempts(2);
+    let tried = Message::new(q(0), offset(0)).with_key("K").with_broker_redeliveries(2);
     rig.recorder.produced(q(0), offset(0));
     rig.script.append(q(0), [tried]);
     let listener = rig.each(|_, _| Err("never".into()));

@@ -97,12 +97,17 @@ fn every_field_of_a_message_is_restored() {
                 .with_key("k")
                 .with_payload(at.to_string())
                 .with_headers(headers)
-                .with_attempts(2),
+                .with_broker_redeliveries(2),
         }
     };
     let describe = |it: &Message| {
         let headers: Vec<_> = it.headers().iter().collect();
-        format!("{it:?} {:?} {headers:?} {:?} {}", it.payload(), it.timestamp_ms(), it.attempts())
+        format!(
+            "{it:?} {:?} {headers:?} {:?} {}",
+            it.payload(),
+            it.timestamp_ms(),
+            it.broker_redeliveries()
+        )
     };
     let (script, directory) = (Script::new(), tempfile::tempdir().unwrap());
     script.append(q(0), (0..600).map(message));

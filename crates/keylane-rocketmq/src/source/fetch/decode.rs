@@ -331,7 +331,7 @@ impl Decoder {
             payload: Some(stored.body),
             headers: headers.finish(),
             timestamp_ms: Some(stored.store_timestamp_ms),
-            attempts: u32::try_from(stored.reconsume_times).unwrap_or(0),
+            broker_redeliveries: u32::try_from(stored.reconsume_times).unwrap_or(0),
         };
         Some(Message::from_parts(queue, offset, parts).detach_if_headers_are_large())
     }

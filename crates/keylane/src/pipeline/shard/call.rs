@@ -233,7 +233,7 @@ impl Call {
     #[inline]
     pub(crate) fn attempt(&self, index: usize) -> u32 {
         self.messages[index]
-            .attempts()
+            .broker_redeliveries()
             .saturating_add(self.tags[index].failed_attempts())
             .saturating_add(1)
     }

@@ -92,7 +92,7 @@ impl Shard {
         if tag.failed_attempts() == 0 {
             return false;
         }
-        let attempts = message.attempts().saturating_add(tag.failed_attempts());
+        let attempts = message.broker_redeliveries().saturating_add(tag.failed_attempts());
         let limit = self.settings.failure.limit();
         limit.is_some_and(|limit| attempts >= limit.get()) || tag.failure().is_exhausted()
     }

@@ -114,7 +114,7 @@ impl Shard {
             state: head.state,
             waiting: head.waiting() as u64,
             age: head.since().map_or(Duration::ZERO, |since| now.saturating_duration_since(since)),
-            attempts: head.message.attempts().saturating_add(head.tag.failed_attempts()),
+            attempts: head.message.broker_redeliveries().saturating_add(head.tag.failed_attempts()),
             error: head.tag.last_error().map(ToString::to_string),
             tenant: head.tag.tenant().map(|tenant| self.show(Some(tenant.name()))),
         };

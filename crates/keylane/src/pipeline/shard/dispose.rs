@@ -149,7 +149,7 @@ impl Shard {
         let retry = held.tag.apply(Input::Failed {
             error: Arc::clone(&error),
             requested_delay,
-            earlier_attempts: held.message.attempts(),
+            earlier_attempts: held.message.broker_redeliveries(),
             limits: self.limits(now),
         });
         self.stats.failed += 1;

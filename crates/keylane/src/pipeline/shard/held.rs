@@ -107,6 +107,6 @@ impl Held {
     /// Returns the number of failed attempts, including those that the source reports from earlier
     /// deliveries.
     pub(crate) fn attempts(&self) -> u32 {
-        self.message.attempts().saturating_add(self.tag.failed_attempts())
+        self.message.broker_redeliveries().saturating_add(self.tag.failed_attempts())
     }
 }

@@ -194,7 +194,7 @@ impl Shard {
             state,
             key: self.show(message.key()),
             attempts: message
-                .attempts()
+                .broker_redeliveries()
                 .saturating_add(tag.failed_attempts())
                 .saturating_add(running),
             last_error: tag.last_error().map(ToString::to_string),

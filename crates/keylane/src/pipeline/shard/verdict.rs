@@ -5,14 +5,15 @@
 //! commits them or rolls them back itself.
 
 use std::collections::HashSet;
+use std::error::Error;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use keylane_source::{DeadLetterReason, Message, Offset, Output};
 
 use super::call::Call;
-use crate::outcome::{BatchOutcome, BoxError, Handled, Outcome, TicketId, Unavailable};
-use crate::permanent::is_permanent;
+use crate::marked::Mark;
+use crate::outcome::{BatchOutcome, BoxError, Handled, Outcome, TicketId};
 use crate::pipeline::flow::admission::RETRY_AFTER_MAX;
 use crate::pipeline::flow::cancel::CancelReason;
 use crate::pipeline::shared::chunk::{LaneId, LaneName, Tag};
@@ -142,15 +143,29 @@ impl Verdict {
             Ok(Outcome::HoldAll(delay)) => Self::Held(Scope::All, delay),
             Ok(Outcome::Reject(reason)) => Self::Rejected(capped(reason).into()),
             Ok(Outcome::Malformed(reason)) => Self::Malformed(capped(reason).into()),
-            Ok(Outcome::Unavailable(Unavailable { error, retry_after })) => {
-                let retry_after = retry_after.map(|delay| delay.min(RETRY_AFTER_MAX));
-                Self::refused(capped(error).into(), Cause::Unavailable { retry_after })
-            }
+            Ok(Outcome::Unavailable(error)) => Self::of_error(&error),
             Ok(Outcome::Skip(reason)) => Self::Skip(capped(reason)),
             Ok(Outcome::Stop(reason)) => Self::Stop(capped(reason)),
             Ok(Outcome::Deferred(deferred)) => Self::Deferred(deferred.0),
-            Err(error) if is_permanent(&*error) => Self::Malformed(error_chain(&*error).into()),
-            Err(error) => Self::failed(&error_chain(&*error), None),
+            Err(error) => Self::of_error(&*error),
+        }
+    }
+
+    fn of_error(error: &(dyn Error + 'static)) -> Self {
+        match Mark::of(error) {
+            Some(mark) => Self::marked(mark, error_chain(error).into()),
+            None => Self::failed(&error_chain(error), None),
+        }
+    }
+
+    fn marked(mark: Mark, error: Arc<str>) -> Self {
+        match mark {
+            Mark::Permanent => Self::Malformed(error),
+            Mark::Unavailable { retry_after } => {
+                let retry_after = retry_after.map(|delay| delay.min(RETRY_AFTER_MAX));
+                Self::refused(error, Cause::Unavailable { retry_after })
+            }
+            Mark::Throttled(delay) => Self::Held(Scope::Unknown, delay),
         }
     }
 
@@ -396,18 +411,24 @@ impl Verdicts {
 
     /// Records an error that a batch listener has returned.
     pub(crate) fn batch_error(&mut self, call: &Call, error: BoxError) {
-        match is_permanent(&*error) {
-            true => self.malformed_whole(call, &error_chain(&*error)),
-            false => self.failed_whole(call, &error_chain(&*error), false),
+        match Mark::of(&*error) {
+            Some(mark) => self.marked_whole(call, mark, &error_chain(&*error)),
+            None => self.failed_whole(call, &error_chain(&*error), false),
         }
     }
 
-    /// Records a permanent error of the call as a whole. A batch is split to find the message at
-    /// fault.
-    pub(crate) fn malformed_whole(&mut self, call: &Call, error: &str) {
-        match call.len() {
-            1 => self.decide(call, 0, Verdict::Malformed(error.into())),
-            _ => self.failed_whole(call, error, false),
+    /// Records a marked error of the call as a whole. A permanent one splits a batch, to find the
+    /// message at fault. The others are no message's fault, and apply to all.
+    pub(crate) fn marked_whole(&mut self, call: &Call, mark: Mark, error: &str) {
+        if mark == Mark::Permanent && call.len() > 1 {
+            return self.failed_whole(call, error, false);
+        }
+        let error: Arc<str> = error.into();
+        for index in 0..call.len() {
+            if !self.admits(call, index) {
+                continue;
+            }
+            self.decide(call, index, Verdict::marked(mark, Arc::clone(&error)));
         }
     }
 
@@ -471,10 +492,6 @@ impl Verdicts {
             BatchOutcome::DoneFirst(done) if (1..=messages).contains(&done) => {
                 self.return_from(call, done);
             }
-            #[expect(deprecated, reason = "still supported")]
-            BatchOutcome::DoneThrough(index) if index < messages => {
-                self.return_from(call, index + 1);
-            }
             BatchOutcome::FailedAt { index, error } if index < messages => {
                 self.decide(call, index, Verdict::of(Err(error)));
                 self.return_from(call, index + 1);
@@ -483,8 +500,7 @@ impl Verdicts {
                 let error = format!("the listener finished {done} of {messages} messages");
                 self.failed_whole(call, &error, false);
             }
-            #[expect(deprecated, reason = "still supported")]
-            BatchOutcome::FailedAt { index, .. } | BatchOutcome::DoneThrough(index) => {
+            BatchOutcome::FailedAt { index, .. } => {
                 let error = format!("the listener named index {index} of {messages} messages");
                 self.failed_whole(call, &error, false);
             }

@@ -228,7 +228,7 @@ impl Encoder {
             fields.add(name!("ce-partitionkey"), |value| mode.attribute(value, key));
         }
         fields.add(name!("ce-source"), |value| {
-            let topic = percent_encode(message.original_topic().as_bytes(), COMPONENT);
+            let topic = percent_encode(message.topic().as_bytes(), COMPONENT);
             topic.fold(value.text("/topics/"), |value, part| mode.attribute(value, part))
         });
         fields.add(name!("ce-specversion"), |value| value.text("1.0"));
@@ -261,8 +261,8 @@ impl Encoder {
         fields.add(name!("keylane-id"), |value| value.text(id));
         fields.add(name!("keylane-origin-id"), |value| value.text(&call.origin_id()));
         fields.add(name!("keylane-topic"), |it| it.encoded(queue.topic().as_bytes(), COMPONENT));
-        if message.original_topic() != queue.topic() {
-            let topic = message.original_topic().as_bytes();
+        if message.topic() != queue.topic() {
+            let topic = message.topic().as_bytes();
             fields.add(name!("keylane-original-topic"), |value| value.encoded(topic, COMPONENT));
         }
         fields.add(name!("keylane-partition"), |value| match queue.broker() {

@@ -28,7 +28,7 @@ pub(super) fn disable_log() {
 /// Returns the topic under which a message is counted. For a message from RocketMQ's retry topic,
 /// this is its original topic.
 pub(super) fn topic_of(message: &Message) -> &'static str {
-    match message.original_topic() {
+    match message.topic() {
         topic if topic == message.queue().topic() => message.queue().topic(),
         topic => QueueId::new(topic, 0).topic(),
     }

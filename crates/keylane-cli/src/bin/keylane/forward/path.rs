@@ -80,7 +80,7 @@ impl Template {
 
 fn value<S>(variable: Variable, call: &Call<S>) -> Result<&[u8], String> {
     let value = match variable {
-        Variable::Topic => Some(call.message().original_topic().as_bytes()),
+        Variable::Topic => Some(call.message().topic().as_bytes()),
         Variable::Tenant => call.tenant(),
         Variable::Key => call.key(),
     };

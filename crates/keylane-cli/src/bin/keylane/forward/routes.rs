@@ -332,7 +332,7 @@ impl Routes {
             return Err(problem.to_owned());
         }
         let name = match self.selector {
-            Some(Variable::Topic) => Some(call.message().original_topic().as_bytes()),
+            Some(Variable::Topic) => Some(call.message().topic().as_bytes()),
             Some(_) => Some(call.tenant().unwrap_or_default()),
             None => None,
         };

@@ -67,7 +67,7 @@ impl std::fmt::Debug for Block {
 }
 
 fn encode(message: &Message, previous: Offset, out: &mut Vec<u8>) {
-    debug_assert_eq!(message.attempts(), 0, "Kafka counts no attempts");
+    debug_assert_eq!(message.broker_redeliveries(), 0, "Kafka counts no attempts");
     out.put_u64_le(message.offset().get().wrapping_sub(previous.get()));
     out.put_u8(message.timestamp_ms().is_some().into());
     out.put_i64_le(message.timestamp_ms().unwrap_or(0));
@@ -87,7 +87,7 @@ fn decode(rest: &mut &[u8], queue: QueueId, previous: Offset) -> Message {
         key: get_field(rest),
         payload: get_field(rest),
         headers: get_headers(rest),
-        attempts: 0,
+        broker_redeliveries: 0,
     };
     Message::from_parts(queue, offset.expect("it was an offset"), parts)
 }

@@ -10,7 +10,7 @@ fn message(n: u64) -> Message {
         payload: field(n % 11),
         headers: (0..n % 4).map(|index| (format!("h{n}"), field(index))).collect(),
         timestamp_ms: (n % 5).checked_sub(1).map(|time| time.cast_signed() - 1),
-        attempts: 0,
+        broker_redeliveries: 0,
     };
     Message::from_parts(QueueId::new("t", 3), Offset::new(3 * n).unwrap(), parts)
 }

@@ -67,7 +67,10 @@ fn messages_with_key_headers_time_and_attempts() {
     assert_eq!(message.key(), Some(&b"k42"[..]));
     assert_eq!(message.payload(), Some(&b"withdraw 5"[..]));
     assert_eq!(message.headers().get("KEYS"), Some(Some(&b"k42"[..])));
-    assert_eq!((message.timestamp_ms(), message.attempts()), (Some(1_700_000_000_123), 2));
+    assert_eq!(
+        (message.timestamp_ms(), message.broker_redeliveries()),
+        (Some(1_700_000_000_123), 2)
+    );
 }
 
 #[test]

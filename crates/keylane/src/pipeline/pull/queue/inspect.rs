@@ -56,8 +56,6 @@ impl Queue {
             admitted_to: tracker.map(|tracker| tracker.position()),
             in_flight: tracker.map_or(0, |tracker| tracker.unfinished()),
             backlog: reading.map_or(0, |reading| reading.backlog.len() as u64),
-            #[expect(deprecated, reason = "still supported")]
-            stashed: reading.map_or(0, |reading| reading.backlog.len() as u64),
             span: tracker.map_or(0, |tracker| tracker.span()),
             oldest: tracker.and_then(|tracker| {
                 let first = tracker.first_unfinished()?;

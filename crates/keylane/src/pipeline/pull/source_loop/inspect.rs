@@ -82,8 +82,6 @@ impl SourceLoop {
             in_flight_max: self.counters.in_flight_max as u64,
             in_flight_bytes_max: self.counters.in_flight_bytes_max as u64,
             backlog: queues.iter().map(|queue| queue.backlog).sum(),
-            #[expect(deprecated, reason = "still supported")]
-            stashed: queues.iter().map(|queue| queue.backlog).sum(),
             overflow: self.router.overflow() as u64,
             lanes_held: shards.iter().map(|shard| shard.lanes_held).sum(),
             parked: queues.iter().map(|queue| queue.parked).sum(),

@@ -173,7 +173,7 @@ fn encode(Held { message, tag, pulled_at, .. }: &Held, base: Instant, blob: &mut
     }
     blob.put_u8(message.timestamp_ms().is_some().into());
     message.timestamp_ms().into_iter().for_each(|timestamp| blob.put_i64_le(timestamp));
-    blob.put_u32_le(message.attempts());
+    blob.put_u32_le(message.broker_redeliveries());
 }
 
 /// Decodes one message from a blob whose checksum was verified. `last` is the previous message's
@@ -196,7 +196,7 @@ fn decode(blob: &mut &[u8], run: &Run, base: Instant, last: &mut Option<Tenant>)
         payload: get_field(blob),
         headers: get_headers(blob),
         timestamp_ms: (blob.get_u8() == 1).then(|| blob.get_i64_le()),
-        attempts: blob.get_u32_le(),
+        broker_redeliveries: blob.get_u32_le(),
     };
     let message = Message::from_parts(run.epoch.queue, offset, parts);
     Held::restored(Entry { message, tag: Tag::from_packed(packed, extra) }, run, pulled_at)
