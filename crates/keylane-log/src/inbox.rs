@@ -4,7 +4,7 @@
 //! One mutex guards the whole state, and senders notify the condition variable. The source checks
 //! the state under that mutex before it waits, so no wake-up is lost.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use keylane_source::{Position, SourceEvent};
@@ -15,6 +15,8 @@ pub(crate) struct Inbox {
     pub(crate) group: Arc<str>,
     state: Mutex<State>,
     changed: Condvar,
+    /// The inbox of the source that reads this topic together with others.
+    parent: OnceLock<Arc<Inbox>>,
 }
 
 #[derive(Debug)]
@@ -48,7 +50,24 @@ impl Inbox {
             moved: Vec::new(),
             woken: false,
         };
-        Self { group: Arc::clone(group), state: Mutex::new(state), changed: Condvar::new() }
+        Self {
+            group: Arc::clone(group),
+            state: Mutex::new(state),
+            changed: Condvar::new(),
+            parent: OnceLock::new(),
+        }
+    }
+
+    /// Reports each later notification to `parent`, as growth of its first queue.
+    pub(crate) fn report_to(&self, parent: &Arc<Self>) {
+        self.parent.get_or_init(|| Arc::clone(parent));
+    }
+
+    fn notify(&self) {
+        self.changed.notify_one();
+        if let Some(parent) = self.parent.get() {
+            parent.grown(std::iter::once(0));
+        }
     }
 
     /// Notifies the source that these queues have new records.
@@ -60,17 +79,17 @@ impl Inbox {
             }
         }
         drop(state);
-        self.changed.notify_one();
+        self.notify();
     }
 
     pub(crate) fn result(&self, result: SourceEvent) {
         self.state.lock().results.push(result);
-        self.changed.notify_one();
+        self.notify();
     }
 
     pub(crate) fn wake(&self) {
         self.state.lock().woken = true;
-        self.changed.notify_one();
+        self.notify();
     }
 
     /// Announces an offset reset. The source may not commit this queue until it has seen the reset.
@@ -90,7 +109,7 @@ impl Inbox {
             }
         }
         drop(state);
-        self.changed.notify_one();
+        self.notify();
     }
 
     pub(crate) fn is_moving(&self, queue: u32) -> bool {

@@ -112,6 +112,6 @@ pub use options::{Fsync, Options, Retention};
 pub use producer::{Appended, Batch, Producer};
 pub use record::Record;
 pub use retention::Trimmed;
-pub use source::LogSource;
+pub use source::{LogSource, LogTopicsSource};
 #[doc(hidden)]
 pub use store::fuzz::{fuzz_frames, fuzz_index};

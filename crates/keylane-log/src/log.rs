@@ -11,7 +11,7 @@ use crate::producer::Producer;
 use crate::report::Report;
 use crate::retention::{self, Trimmed};
 use crate::shared::{Core, Shared};
-use crate::source::LogSource;
+use crate::source::{LogSource, LogTopicsSource};
 use crate::topic::{Topic, check_name, check_queues};
 use crate::{Error, Options, groups, inspect, open};
 
@@ -127,6 +127,19 @@ impl Log {
     /// the group has a consumer of this topic that has not been closed or dropped.
     pub fn source(&self, topic: &str, group: &str) -> Result<LogSource, Error> {
         LogSource::open(&self.shared, topic, group)
+    }
+
+    /// Like [`source`](Self::source), for several topics that one consumer reads.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`source`](Self::source), or the list is empty.
+    pub fn topics_source(
+        &self,
+        topics: &[impl AsRef<str>],
+        group: &str,
+    ) -> Result<LogTopicsSource, Error> {
+        LogTopicsSource::open(&self.shared, topics, group)
     }
 
     /// Syncs all acknowledged writes to disk, whatever the policy.

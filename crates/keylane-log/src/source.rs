@@ -15,6 +15,9 @@
 
 mod fetch;
 pub(crate) mod timestamp;
+mod topics;
+
+pub use topics::LogTopicsSource;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -243,6 +246,12 @@ impl LogSource {
         ready.filter_map(|index| self.queues[*index as usize].not_before).min()
     }
 
+    /// Returns whether every ready queue is backing off. Any other ready queue, such as a queue in
+    /// a timestamp search, has work to do now.
+    fn may_block(&self) -> bool {
+        self.ready.iter().all(|index| self.queues[*index as usize].not_before.is_some())
+    }
+
     /// Drains the inbox: appends the responses to `events`, and returns the other notifications.
     fn drain_inbox(&mut self, events: &mut Vec<SourceEvent>) -> Notifications {
         let before = events.len();
@@ -311,11 +320,7 @@ impl Source for LogSource {
             let day = Duration::from_secs(86_400);
             let deadline = *deadline.get_or_insert_with(|| now + wait.min(day));
             let until = self.retry_at().map_or(deadline, |retry| retry.min(deadline));
-            // Block only if every ready queue is backing off. Any other ready queue, such as a
-            // queue in a timestamp search, has work to do now.
-            if until > now
-                && self.ready.iter().all(|i| self.queues[*i as usize].not_before.is_some())
-            {
+            if until > now && self.may_block() {
                 self.inbox.wait(until);
             } else if deadline <= now {
                 return Ok(());
