@@ -19,6 +19,7 @@ mod flow;
 mod order;
 mod rules;
 mod tenants;
+mod topics;
 
 pub use crashes::CrashIsolation;
 pub use failure::{Exhausted, FailurePolicy, Refused};
@@ -28,6 +29,7 @@ pub(crate) use order::FormerOrder;
 pub(crate) use rules::is_of_topic;
 pub use rules::{Effect, Rule, Subject, Until};
 pub use tenants::{Limits, Tenants};
+pub use topics::IndependentTopic;
 
 pub(crate) type IsBarrier = Arc<dyn Fn(&Message) -> bool + Send + Sync>;
 pub(crate) type IsState = Arc<dyn Fn(&Message) -> bool + Send + Sync>;
@@ -169,6 +171,8 @@ pub(crate) struct Config {
     pub(crate) no_key_is_explicit: bool,
     pub(crate) key_advice: Option<Arc<dyn keylane_source::advice::KeyAdvice>>,
     pub(crate) route_by: Option<RouteBy>,
+    /// The topics to which `route_by` applies, or `None` for all topics.
+    pub(crate) routed_topics: Option<Arc<[String]>>,
     /// The `order_by` function and its version, if one is set.
     pub(crate) order_by: Option<(u32, OrderBy)>,
     /// An earlier `order_by` function and its version, used only to read older commit metadata.
@@ -189,6 +193,7 @@ pub(crate) struct Config {
     pub(crate) refused: Refused,
     pub(crate) flow: FlowConfig,
     pub(crate) tenants: Option<Tenants>,
+    pub(crate) independent_topics: Vec<IndependentTopic>,
     /// The initial rules.
     pub(crate) rules: Vec<Rule>,
     pub(crate) revoke_timeout: Duration,
@@ -240,6 +245,7 @@ impl Default for Config {
             no_key_is_explicit: false,
             key_advice: None,
             route_by: None,
+            routed_topics: None,
             order_by: None,
             former_order_by: None,
             default_order: None,
@@ -254,6 +260,7 @@ impl Default for Config {
             refused: Refused::default(),
             flow: FlowConfig::default(),
             tenants: None,
+            independent_topics: Vec::new(),
             rules: Vec::new(),
             revoke_timeout: Duration::from_secs(10),
             revoke_is_explicit: false,
@@ -347,6 +354,7 @@ impl Config {
         self.check_key_options()?;
         self.check_newest_per_key(one_lane)?;
         self.check_tenants()?;
+        self.check_independent_topics()?;
         Rule::check_all(&self.rules, self, has_sink)?;
         self.flow.check(&self.failure)?;
         self.failure.check(has_sink)

@@ -163,7 +163,7 @@ impl fmt::Display for TenantStatus {
             TenantState::Paused => "paused",
             TenantState::Failing => "failing",
         };
-        write!(f, "tenant {tenant} is {state}: {running} running, ")?;
+        write!(f, "{} {tenant} is {state}: {running} running, ", tenant.tenant_noun())?;
         write!(f, "{waiting} waiting for up to {age:.1?}")?;
         if let Some(left) = held_for {
             write!(f, "; the hold ends in {left:.0?}, or with {RELEASE}")?;

@@ -138,6 +138,8 @@ mod time;
 #[cfg(feature = "serde")]
 pub use builder::Options;
 pub use builder::{ByKey, ConsumerBuilder};
+#[doc(hidden)]
+pub use config::IndependentTopic;
 pub use config::{Adaptive, CircuitBreaker, CrashIsolation, DeadLetterBudget, Rate};
 pub use config::{Effect, Limits, Rule, Subject, Tenants, Until};
 pub use config::{Exhausted, FailurePolicy, Mode, NoKey, OutOfRange, Refused, StartFrom};

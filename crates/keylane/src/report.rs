@@ -18,6 +18,8 @@ enum Shown {
     None,
     Hidden,
     Key(Bytes),
+    /// The name of an independent topic, which is never hidden.
+    Route(Bytes),
 }
 
 impl ShownKey {
@@ -30,10 +32,19 @@ impl ShownKey {
         })
     }
 
+    pub(crate) fn route(topic: &[u8]) -> Self {
+        Self(Shown::Route(Bytes::copy_from_slice(topic)))
+    }
+
+    /// Returns the word for a tenant with this name.
+    pub(crate) fn tenant_noun(&self) -> &'static str {
+        if matches!(self.0, Shown::Route(_)) { "route" } else { "tenant" }
+    }
+
     /// Returns the key's bytes, or `None` if there is no key or keys are hidden.
     pub fn bytes(&self) -> Option<&[u8]> {
         match &self.0 {
-            Shown::Key(key) => Some(key),
+            Shown::Key(key) | Shown::Route(key) => Some(key),
             Shown::None | Shown::Hidden => None,
         }
     }
@@ -44,6 +55,7 @@ impl fmt::Display for ShownKey {
         match &self.0 {
             Shown::None => f.write_str("(no key)"),
             Shown::Key(key) if !crate::text::omits_keys() => crate::text::write_key(f, key),
+            Shown::Route(topic) => crate::text::write_key(f, topic),
             Shown::Key(_) | Shown::Hidden => f.write_str("(hidden)"),
         }
     }

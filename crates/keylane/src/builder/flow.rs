@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use super::ConsumerBuilder;
 use super::protections::Choice;
-use crate::config::{Adaptive, CircuitBreaker, DeadLetterBudget, Rate, Rule, Tenants};
+use crate::config::{
+    Adaptive, CircuitBreaker, DeadLetterBudget, IndependentTopic, Rate, Rule, Tenants,
+};
 
 /// # Flow control
 ///
@@ -142,6 +144,14 @@ impl<S, M> ConsumerBuilder<S, M> {
     #[doc(alias = "fairness", alias = "priority", alias = "noisy_neighbor")]
     pub fn tenants(mut self, tenants: Tenants) -> Self {
         self.config.tenants = Some(tenants);
+        self
+    }
+
+    /// Declares that these topics have downstream services of their own. It needs
+    /// [`Tenants::by_topic`]. For `keylane-service`; not a stable API.
+    #[doc(hidden)]
+    pub fn independent_topics(mut self, topics: Vec<IndependentTopic>) -> Self {
+        self.config.independent_topics = topics;
         self
     }
 

@@ -42,6 +42,16 @@ impl<S: Source + 'static> ConsumerBuilder<S> {
         self.config.route_by = Some(Arc::new(route));
         (self.config.order_by, self.config.former_order_by) = (None, None);
         self.config.key_advice = None;
+        self.config.routed_topics = None;
+        self
+    }
+
+    /// Applies [`route_by`](Self::route_by) only to these topics, so that the others keep their own
+    /// keys and the source's default order. Call it after that method. For `keylane-service`; not a
+    /// stable API.
+    #[doc(hidden)]
+    pub fn route_only(mut self, topics: Vec<String>) -> Self {
+        self.config.routed_topics = Some(topics.into());
         self
     }
 

@@ -21,8 +21,8 @@ pub(crate) struct FormerOrder<'a> {
 impl Config {
     /// Adopts the source's default order, unless the consumer's options replace it.
     pub(crate) fn adopt_default_order(&mut self, order: Option<Arc<dyn DefaultOrder>>) {
-        let is_replaced =
-            self.route_by.is_some() || (self.order_by.is_some() && !self.keeps_queue_lanes);
+        let routes_all = self.route_by.is_some() && self.routed_topics.is_none();
+        let is_replaced = routes_all || (self.order_by.is_some() && !self.keeps_queue_lanes);
         if self.has_routing_keys() && !is_replaced {
             self.default_order = order;
         }

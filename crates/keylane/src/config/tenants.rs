@@ -52,7 +52,13 @@ impl Tenants {
     /// A message of RocketMQ's retry topic belongs to its [original
     /// topic](Message::topic).
     pub fn by_topic() -> Self {
-        let topic = |it: &Message| Ok(Some(Bytes::copy_from_slice(it.topic().as_bytes())));
+        let topic = |message: &Message| {
+            let of_queue = message.queue().topic();
+            Ok(Some(match message.topic() {
+                topic if topic == of_queue => Bytes::from_static(of_queue.as_bytes()),
+                original => Bytes::copy_from_slice(original.as_bytes()),
+            }))
+        };
         Self { version: Some(BY_TOPIC), ..Self::by(topic) }
     }
 

@@ -87,6 +87,14 @@ impl Consumer {
         table.map(|table| table.take_usage(self.threads.shared.clock.now())).unwrap_or_default()
     }
 
+    /// Returns a topic's successful messages and failed attempts. Successes are counted only with a
+    /// circuit breaker or a dead-letter budget. For `keylane-service`; not a stable API.
+    #[doc(hidden)]
+    pub fn topic_results(&self, topic: &str) -> (u64, u64) {
+        let topic = self.threads.flow.topics.get(topic);
+        (topic.successes(), topic.failures())
+    }
+
     /// Returns whether [`hide_keys`](crate::ConsumerBuilder::hide_keys) is set.
     pub fn hides_keys(&self) -> bool {
         self.threads.config.hide_keys

@@ -257,19 +257,23 @@ impl fmt::Display for Event {
                 write!(f, "circuit breaker closed after {open_for:.1?}")
             }
             Self::TenantFailing { tenant, error } => {
-                write!(f, "tenant {tenant}: circuit breaker opened: {error:?}")
+                let noun = tenant.tenant_noun();
+                write!(f, "{noun} {tenant}: circuit breaker opened: {error:?}")
             }
             Self::TenantRecovered { tenant, open_for } => {
-                write!(f, "tenant {tenant}: circuit breaker closed after {open_for:.1?}")
+                let noun = tenant.tenant_noun();
+                write!(f, "{noun} {tenant}: circuit breaker closed after {open_for:.1?}")
             }
             Self::HoldStarted { tenant: Some(tenant), delay } => {
-                write!(f, "tenant {tenant}: held for {delay:.1?} at the listener's request")
+                let noun = tenant.tenant_noun();
+                write!(f, "{noun} {tenant}: held for {delay:.1?} at the listener's request")
             }
             Self::HoldStarted { tenant: None, delay } => {
                 write!(f, "all calls are held for {delay:.1?} at the listener's request")
             }
             Self::HoldReleased { tenant: Some(tenant) } => {
-                write!(f, "tenant {tenant}: hold released")
+                let noun = tenant.tenant_noun();
+                write!(f, "{noun} {tenant}: hold released")
             }
             Self::HoldReleased { tenant: None } => f.write_str("hold of all calls released"),
             Self::RulesChanged { rules: 0, .. } => f.write_str("no rules in force"),

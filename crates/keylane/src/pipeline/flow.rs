@@ -12,6 +12,7 @@ pub(crate) mod cancel;
 mod dead_keys;
 pub(crate) mod evidence;
 mod hold;
+mod independent;
 mod keys;
 mod lease;
 mod letter_budget;

@@ -225,7 +225,7 @@ impl Shard {
         let has_tenants = settings.flow.tenants.is_some();
         Self {
             intake: Intake::default(),
-            lanes: Lanes::default(),
+            lanes: Lanes::new(!settings.flow.independent.is_empty()),
             in_flight: InFlight::default(),
             scheduler: Scheduler::new(
                 Pace::new(settings.per_message, settings.batch_max),

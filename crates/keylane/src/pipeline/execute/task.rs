@@ -255,7 +255,7 @@ impl AsyncTask {
             return Ended::Panicked(error);
         }
         let ended = poll_fn(|context| {
-            if self.verdicts.has_waited && self.call.abort.is_set() {
+            if self.verdicts.has_waited && self.is_aborted() {
                 return Poll::Ready(Ended::Aborted);
             }
             let future = future.as_mut().as_pin_mut().expect("it is dropped after its last poll");
@@ -283,7 +283,17 @@ impl AsyncTask {
             self.publish(&mut out, needs_driver);
         }
         self.call.abort.register(waker);
-        !self.call.abort.is_set()
+        !self.is_aborted()
+    }
+
+    /// Returns whether the current future must be dropped. One that waits for a blocking call never
+    /// is, because that would free its key while the call runs.
+    #[inline]
+    fn is_aborted(&self) -> bool {
+        self.call.abort.is_set() && {
+            let topic = self.call.messages[self.index].topic();
+            !self.flow.independent.get(topic.as_bytes()).is_some_and(|topic| topic.is_blocking)
+        }
     }
 
     /// Settles the call, then starts the next one or releases the permit. Returns the current time.

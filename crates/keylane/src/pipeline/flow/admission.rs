@@ -33,6 +33,7 @@ use super::breaker::Breaker;
 use super::canary::Canaries;
 use super::evidence::RunningCall;
 use super::hold::Releases;
+use super::independent::IndependentTopics;
 use super::keys::KeyTable;
 use super::lease::{Lent, Spare, TokenLease};
 use super::letter_budget::LetterBudget;
@@ -68,6 +69,7 @@ pub(crate) struct Flow {
     pub(crate) keys: KeyTable,
     pub(crate) tenants: Option<TenantTable>,
     pub(crate) topics: Topics,
+    pub(crate) independent: IndependentTopics,
     /// Whether the breaker or the budget needs each topic's successes, even while flow control is
     /// idle.
     pub(crate) counts_successes: bool,
@@ -211,6 +213,7 @@ impl Flow {
             tenants: config.tenants.as_ref().map(table),
             judges_malformed: budget.is_some_and(|budget| budget.malformed),
             topics: Topics::new(now),
+            independent: IndependentTopics::new(config),
             counts_successes: budget.is_some() || options.breaker().is_some(),
             letter_budget: budget.map(|budget| Mutex::new(LetterBudget::new(budget, now))),
             decodable: config.decodable.clone(),

@@ -23,6 +23,7 @@ use keylane_source::SourceWaker;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 
+use super::independent::IndependentTopics;
 use super::permits::Waiter;
 use super::report::CallReport;
 use super::rules::Rules;
@@ -36,6 +37,7 @@ mod account;
 mod direct;
 mod fairness;
 mod holds;
+mod independent;
 mod laggard;
 mod outage;
 mod running;
@@ -52,6 +54,7 @@ pub(crate) use workers::WorkerLimits;
 
 use self::account::{Account, ConsumerContext};
 use self::direct::{DirectCalls, Watchlist};
+use self::independent::Share;
 use self::laggard::Laggard;
 use self::outage::Peers;
 use self::workers::Workers;
@@ -82,6 +85,8 @@ pub(crate) struct TenantTable {
     /// Whether there is a spill file. With a spill file, the consumer can read past any tenant's
     /// backlog.
     spills: bool,
+    /// The most workers that calls in order of arrival may use.
+    direct_workers: usize,
     /// Whether tenants must be served in fair order, because some tenant has a weight, or a limit
     /// applies to all tenants. Written under the lock.
     needs_fair_order: AtomicBool,
@@ -109,6 +114,7 @@ struct State {
     accounts: HashMap<TenantId, Box<Account>>,
     evict_at: usize,
     defaults: Limits,
+    independent: IndependentTopics,
     rules: Arc<Rules>,
     caps: Caps,
     batch_max: usize,
@@ -141,6 +147,8 @@ impl TenantTable {
         now: Instant,
     ) -> Self {
         let breaker = config.flow.breaker().unwrap_or_default();
+        let independent = IndependentTopics::new(config);
+        let direct_workers = independent.direct_workers();
         let state = State {
             now,
             accounts: HashMap::default(),
@@ -150,13 +158,9 @@ impl TenantTable {
             caps: Caps::default(),
             batch_max,
             hide_keys: config.hide_keys,
-            // Ignore `give_up_after` if it would stop the consumer: one tenant's outage must not
-            // stop the others.
-            give_up_after: config
-                .failure
-                .give_up_after
-                .filter(|_| config.failure.exhausted != crate::Exhausted::Stop),
-            workers: Workers::default(),
+            give_up_after: independent::abandon_after(config),
+            workers: Workers::new(&independent),
+            independent,
             are_working: false,
             watchlist: Arc::default(),
             busy: Vec::new(),
@@ -183,9 +187,11 @@ impl TenantTable {
             holds_on_try_later: tenants.holds_on_try_later,
             mixes_batches: tenants.mixes_batches,
             spills: config.spill.is_some(),
+            direct_workers,
             needs_fair_order,
         };
         table.set_limits(WorkerLimits::all(usize::MAX));
+        table.add_independent_topics();
         table
     }
 
@@ -242,7 +248,7 @@ impl TenantTable {
     /// workers or there is a spill file. In those cases, short calls must not be served in order of
     /// arrival.
     pub(crate) fn many_workers(&self) -> Option<(usize, usize)> {
-        let workers = self.exchange.total.load(Ordering::Relaxed);
+        let workers = self.exchange.total.load(Ordering::Relaxed).min(self.direct_workers);
         (workers::are_many(workers) && !self.spills).then_some((workers, self.has_notices.len()))
     }
 
@@ -518,6 +524,7 @@ impl State {
             let mut new =
                 Account::new(tenant, &self.rules, self.defaults, self.batch_max, self.now);
             new.set_cap(&self.caps, self.batch_max, self.now);
+            new.share = self.independent.get(tenant.name()).map(Share::of);
             new
         };
         let account = self.accounts.entry(tenant.id()).or_insert_with(|| Box::new(new()));

@@ -198,6 +198,7 @@ fn shard_settings(
 ) -> ShardSettings {
     // A limit admits the messages of a single-message listener one by one.
     let is_single = factory.per_message && config.flow.has_limit();
+    let has_async_batches = factory.futures.is_some() && !factory.per_message;
     ShardSettings {
         index,
         batch_max: if is_single { 1 } else { config.batch_max },
@@ -210,7 +211,8 @@ fn shard_settings(
         is_stealable: false,
         // A listener of single messages gains nothing from waiting for a call to fill.
         linger: if factory.per_message { Duration::ZERO } else { config.linger },
-        crowded_from: match factory.futures.is_some() && !factory.per_message {
+        // One topic's running batches must not delay those of an independent topic.
+        crowded_from: match has_async_batches && !config.has_independent_topics() {
             true => OPEN_BATCHES.div_ceil(config.shards).max(OPEN_BATCHES_PER_SHARD),
             false => usize::MAX,
         },

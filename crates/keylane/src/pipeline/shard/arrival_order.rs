@@ -137,7 +137,13 @@ impl Shard {
     /// If the shard already runs its maximum number of short calls, returns when the shard next
     /// checks whether those calls are still short.
     pub(super) fn awaits_own_calls(&self) -> Option<Instant> {
-        self.tenants.as_ref()?.arrival_order.short_calls.as_ref()?.full_until(self.running())
+        let calls = self.tenants.as_ref()?.arrival_order.short_calls.as_ref()?;
+        let flow = &self.flow.shared;
+        // The long calls of a watched, independent topic use its own workers.
+        let has_own_workers =
+            !flow.independent.is_empty() && !flow.tenants.as_ref()?.watchlist().is_empty();
+        let exempt = if has_own_workers { calls.long_calls() } else { 0 };
+        calls.full_until(self.running().saturating_sub(exempt))
     }
 
     pub(super) fn fill_in_arrival_order(&mut self, fill: &mut Fill<'_>) {

@@ -116,7 +116,7 @@ impl Shard {
             age: head.since().map_or(Duration::ZERO, |since| now.saturating_duration_since(since)),
             attempts: head.message.broker_redeliveries().saturating_add(head.tag.failed_attempts()),
             error: head.tag.last_error().map(ToString::to_string),
-            tenant: head.tag.tenant().map(|tenant| self.show(Some(tenant.name()))),
+            tenant: head.tag.tenant().map(|tenant| self.show_tenant(tenant)),
         };
         heads.into_iter().map(describe).collect()
     }
@@ -165,7 +165,8 @@ impl Shard {
         let messages = 1 + if is_for_all { head.waiting() as u64 } else { 0 };
         let key = self.show(head.tag.routing_key(head.message));
         let id = head.tag.lane(head.message, epoch);
-        self.lanes.unblock((id.name.borrowed(), id.epoch), offset, action)?;
+        let tag = head.tag.clone();
+        self.lanes.unblock((id.name.borrowed(), &tag, id.epoch), offset, action)?;
         out.events.push(Event::Unblocked { queue: epoch.queue, offset, key, action, messages });
         self.purge_lanes(now, out);
         Ok(())

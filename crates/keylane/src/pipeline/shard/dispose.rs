@@ -14,6 +14,7 @@ use super::retry::Retry;
 use super::verdict::Scope;
 use super::{Shard, ShardSettings, Verdict};
 use crate::observer::Event;
+use crate::pipeline::shared::chunk::Tag;
 use crate::pipeline::shared::effects::Effects;
 use crate::pipeline::shared::failure::{Exhaustion, Input, Limits};
 use crate::report::ShownKey;
@@ -132,8 +133,8 @@ impl Shard {
         self.dispose(held, Fate::DeadLetter(reason), now, out);
     }
 
-    pub(super) fn limits(&mut self, now: Instant) -> Limits<'_> {
-        let outage_time = self.flow.shared.outage_time(now);
+    pub(super) fn limits(&mut self, tag: &Tag, now: Instant) -> Limits<'_> {
+        let outage_time = self.flow.shared.outage_time_of(tag, now);
         Limits { policy: &self.settings.failure, random: &mut self.random, outage_time, now }
     }
 
@@ -150,7 +151,7 @@ impl Shard {
             error: Arc::clone(&error),
             requested_delay,
             earlier_attempts: held.message.broker_redeliveries(),
-            limits: self.limits(now),
+            limits: self.limits(&held.tag, now),
         });
         self.stats.failed += 1;
         self.stats.panicked(panicked);

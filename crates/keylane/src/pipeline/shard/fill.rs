@@ -258,7 +258,8 @@ impl Shard {
     fn admit(&mut self, entry: Entry, run: &Run, chunk: &Chunk, fill: &mut Fill<'_>) {
         let (Entry { message, tag }, epoch) = (&entry, &run.epoch);
         if !self.lanes.is_empty()
-            && let Some(lane) = self.lanes.blocking(tag.lane_name(message, epoch), epoch.number)
+            && let Some(lane) =
+                self.lanes.blocking(tag.lane_name(message, epoch), tag, epoch.number)
         {
             return self.lanes.park(lane, self.to_held(entry, run, chunk));
         }
@@ -276,7 +277,7 @@ impl Shard {
         if !held.epoch.admits(fill.now) {
             return;
         }
-        if let Some(lane) = self.lanes.blocking(held.lane_name(), held.epoch.number) {
+        if let Some(lane) = self.lanes.blocking(held.lane_name(), &held.tag, held.epoch.number) {
             return self.lanes.park(lane, held);
         }
         match self.clearance(&held.message, &held.tag, &held.epoch, fill.tenant, fill.now) {
@@ -365,8 +366,8 @@ impl Shard {
                 continue;
             }
             while let Some(Entry { message, tag }) = chunk.first().filter(|_| run.len > 0) {
-                let lane =
-                    self.lanes.blocking(tag.lane_name(message, &run.epoch), run.epoch.number);
+                let name = tag.lane_name(message, &run.epoch);
+                let lane = self.lanes.blocking(name, tag, run.epoch.number);
                 if lane.is_none_or(|lane| self.lanes.is_callable(lane)) {
                     let Some(left) = callable.checked_sub(1) else { return chunk.return_run(run) };
                     *callable = left;

@@ -29,14 +29,15 @@ impl Shard {
         if !self.settings.failure.is_limited() {
             return;
         }
-        let outage_time = self.flow.shared.outage_time(now);
         let openings = self.flow.view.openings;
         let waiting =
             self.lanes.iter().filter_map(|lane| lane.first()).chain(self.intake.returned());
         let waiting = waiting.map(|held| (&held.message, &held.tag, &*held.epoch));
         let running = self.in_flight.messages().map(|it| (it.message, it.tag, it.epoch));
         for (message, tag, of) in waiting.chain(running) {
-            let age = tag.failure().failing_for(outage_time, now);
+            let age = tag.failed_at().and_then(|_| {
+                tag.failure().failing_for(self.flow.shared.outage_time_of(tag, now), now)
+            });
             let Suspicion { first_failure, is_suspect, is_topic_down, .. } =
                 tag.failure().suspicion();
             if of.number != epoch.number || (age.is_none() && first_failure.is_none()) {
@@ -98,6 +99,6 @@ pub(super) fn restore(
         flow.shared.view().openings != past.openings
             || tenant.is_some_and(|(table, tenant)| table.has_opened_since(tenant, past.ended_at))
     });
-    let outage_time = flow.shared.outage_time(now);
+    let outage_time = flow.shared.outage_time_of(tag, now);
     tag.apply(Input::Restored(Restored { fetched_at, past, has_opened, outage_time, now }));
 }

@@ -108,7 +108,8 @@ impl InFlight {
     #[inline(never)]
     pub(super) fn claim_last(&mut self, call: &Call, lanes: &mut Lanes) {
         if call.len() > self.claimed.0.len() {
-            self.claimed.0.extend(lanes.hold_key(call.lane_name(call.len() - 1), None));
+            let last = call.len() - 1;
+            self.claimed.0.extend(lanes.hold_key(call.lane_name(last), &call.tags[last], None));
         }
     }
 
@@ -133,8 +134,10 @@ impl InFlight {
         let Some(latest) = self.latest.take() else { return };
         let Running { call, keys, .. } = &mut self.running[latest];
         let lane = call.lanes.first().copied().filter(|_| call.len() == 1);
-        for key in (0..call.len()).filter_map(|it| lanes.hold_key(call.lane_name(it), lane)) {
-            keys.0.push(key);
+        for (index, tag) in call.tags.iter().enumerate() {
+            if let Some(key) = lanes.hold_key(call.lane_name(index), tag, lane) {
+                keys.0.push(key);
+            }
         }
     }
 
@@ -171,7 +174,7 @@ impl InFlight {
         }
         call.push_held(held);
         call.inherit_deadline(&cut.original);
-        let key = lanes.hold_key(call.lane_name(0), None);
+        let key = lanes.hold_key(call.lane_name(0), &call.tags[0], None);
         // Keep the call's number, because the listener may have created a ticket that refers to it.
         (call.number, call.place, call.cut_from) = (of, self.running.vacant_key(), Some(cut.since));
         let call = Arc::clone(cut.remainder.insert(Arc::new(call)));
@@ -204,7 +207,7 @@ impl InFlight {
         if let Some(verdict) = self.early.remove(&ticket) {
             return Some((held, verdict));
         }
-        let key = lanes.hold_key(held.lane_name(), None);
+        let key = lanes.hold_key(held.lane_name(), &held.tag, None);
         self.tickets.insert(ticket, (Outside { held, since }, key));
         None
     }

@@ -82,7 +82,7 @@ impl Shard {
     /// Adds the tenants that have a running call or a waiting message in this shard to `loads`.
     pub(crate) fn add_tenants(&self, loads: &mut TenantLoads, now: Instant) {
         let Some(queues) = &self.tenants else { return };
-        let new = |it: &Tenant| (it.clone(), TenantStatus::new(self.show(Some(it.name()))));
+        let new = |it: &Tenant| (it.clone(), TenantStatus::new(self.show_tenant(it)));
         let mut add =
             |tenant: &Tenant, (waiting, spilled): (usize, usize), oldest: Option<&Held>| {
                 let (_, status) = loads.entry(tenant.id()).or_insert_with(|| new(tenant));
@@ -133,6 +133,13 @@ impl Shard {
 
     pub(super) fn show(&self, key: Option<&[u8]>) -> ShownKey {
         ShownKey::new(key, self.settings.hide_keys)
+    }
+
+    pub(super) fn show_tenant(&self, tenant: &Tenant) -> ShownKey {
+        match self.flow.shared.independent.is_empty() {
+            true => self.show(Some(tenant.name())),
+            false => ShownKey::route(tenant.name()),
+        }
     }
 
     pub(super) fn routing_key(&self, held: &Held) -> ShownKey {

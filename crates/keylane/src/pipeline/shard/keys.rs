@@ -9,7 +9,8 @@ use hashbrown::HashTable;
 use slab::Slab;
 use smallvec::SmallVec;
 
-use crate::pipeline::shared::chunk::LaneName;
+use crate::pipeline::shared::chunk::{LaneName, Tag};
+use crate::pipeline::shared::tenant::Tenant;
 
 /// Refers to a key. Valid while the key is held or has a lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,23 +55,38 @@ pub(super) struct KeyTable {
     keys: Slab<Key>,
     index: HashTable<KeyRef>,
     hasher: RandomState,
+    /// Whether equal names of different tenants are different keys.
+    is_per_tenant: bool,
 }
 
 impl KeyTable {
+    pub(super) fn new(is_per_tenant: bool) -> Self {
+        Self { is_per_tenant, ..Self::default() }
+    }
+
+    /// Hashes the name of the lane of the message with this `tag`. Two equal names get the same
+    /// hash only if they are the same key.
+    #[inline(always)]
+    fn hash(&self, name: LaneName<&[u8]>, tag: &Tag) -> u64 {
+        let tenant = if self.is_per_tenant { tag.tenant().map_or(0, Tenant::id) } else { 0 };
+        self.hasher.hash_one(name) ^ tenant
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.keys.is_empty()
     }
 
-    pub(super) fn find(&self, name: LaneName<&[u8]>) -> Option<KeyRef> {
-        self.find_hashed(name, self.hasher.hash_one(name))
+    pub(super) fn find(&self, name: LaneName<&[u8]>, tag: &Tag) -> Option<KeyRef> {
+        self.find_hashed(name, self.hash(name, tag))
     }
 
     fn find_hashed(&self, name: LaneName<&[u8]>, hash: u64) -> Option<KeyRef> {
-        self.index.find(hash, |&key| self[key].name.borrowed() == name).copied()
+        let is_equal = |key: &Key| key.hash == hash && key.name.borrowed() == name;
+        self.index.find(hash, |&key| is_equal(&self[key])).copied()
     }
 
-    pub(super) fn find_or_insert(&mut self, name: LaneName<&[u8]>) -> KeyRef {
-        let hash = self.hasher.hash_one(name);
+    pub(super) fn find_or_insert(&mut self, name: LaneName<&[u8]>, tag: &Tag) -> KeyRef {
+        let hash = self.hash(name, tag);
         self.find_hashed(name, hash).unwrap_or_else(|| {
             let (name, lanes, waiting) =
                 (name.map(SmallVec::from_slice), SmallVec::new(), SmallVec::new());

@@ -19,7 +19,7 @@ use super::held::Held;
 use super::keys::{KeyRef, KeyTable, LaneRef};
 use super::waiting::{Reading, SpillPlan, Waiting};
 use crate::pipeline::flow::rules::{Rules, Ruling};
-use crate::pipeline::shared::chunk::LaneName;
+use crate::pipeline::shared::chunk::{LaneName, Tag};
 use crate::pipeline::shared::tenant::Tenancy;
 
 mod crashes;
@@ -135,6 +135,10 @@ pub(super) struct Lanes {
 }
 
 impl Lanes {
+    pub(super) fn new(has_keys_per_tenant: bool) -> Self {
+        Self { keys: KeyTable::new(has_keys_per_tenant), ..Self::default() }
+    }
+
     /// Returns whether there is no lane and no held key.
     pub(super) fn is_empty(&self) -> bool {
         self.keys.is_empty()
@@ -158,7 +162,7 @@ impl Lanes {
 
     /// Finds the message's lane, or creates it in [`LaneState::Running`].
     fn open(&mut self, held: &Held) -> LaneRef {
-        let key = self.keys.find_or_insert(held.lane_name());
+        let key = self.keys.find_or_insert(held.lane_name(), &held.tag);
         let at = self.open_for(key, held.epoch.number);
         self.lanes[at.slot].tenancy.add(held.tag.tenant());
         at
@@ -197,8 +201,13 @@ impl Lanes {
 
     /// Returns the lane in which a message must be [parked](Self::park), or `None` if it may join a
     /// call. Creates the lane if the key is held.
-    pub(super) fn blocking(&mut self, name: LaneName<&[u8]>, epoch: u64) -> Option<LaneRef> {
-        let key = self.keys.find(name)?;
+    pub(super) fn blocking(
+        &mut self,
+        name: LaneName<&[u8]>,
+        tag: &Tag,
+        epoch: u64,
+    ) -> Option<LaneRef> {
+        let key = self.keys.find(name, tag)?;
         let existing = self.keys[key].lane(epoch);
         if existing.is_some() || !self.keys[key].is_held {
             return existing;
@@ -223,7 +232,7 @@ impl Lanes {
     /// Parks a message in its lane, or in a new one. The keys of running calls must already be held
     /// (locked).
     pub(super) fn park_anywhere(&mut self, held: Held) {
-        match self.blocking(held.lane_name(), held.epoch.number) {
+        match self.blocking(held.lane_name(), &held.tag, held.epoch.number) {
             Some(lane) => self.park(lane, held),
             None => self.park_ready(held),
         }
@@ -364,7 +373,7 @@ impl Lanes {
 
     /// Unblocks the lane of `held`, its first message, which is now finished.
     pub(super) fn release(&mut self, held: &Held) {
-        let key = self.keys.find(held.lane_name());
+        let key = self.keys.find(held.lane_name(), &held.tag);
         if let Some(at) = key.and_then(|key| self.keys[key].lane(held.epoch.number)) {
             self.lanes[at.slot].enter(LaneState::Running);
             self.settled(at);
@@ -473,11 +482,12 @@ impl Lanes {
     pub(super) fn hold_key(
         &mut self,
         name: LaneName<&[u8]>,
+        tag: &Tag,
         lane: Option<LaneRef>,
     ) -> Option<KeyRef> {
         let key = match lane.and_then(|at| self.get(at)) {
             Some(lane) => lane.key,
-            None => self.keys.find_or_insert(name),
+            None => self.keys.find_or_insert(name, tag),
         };
         let was_held = std::mem::replace(&mut self.keys[key].is_held, true);
         (!was_held).then_some(key)

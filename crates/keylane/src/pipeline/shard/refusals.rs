@@ -37,7 +37,7 @@ impl Shard {
             error: Arc::clone(&error),
             is_rejected: matches!(cause, Cause::OverBudget),
             is_excused,
-            limits: self.limits(now),
+            limits: self.limits(&held.tag, now),
         });
         let Some(backoff) = retry.and_then(Retry::delay) else {
             return self.exhaust(held, Failure::of(error), now, out);
@@ -84,7 +84,8 @@ impl Shard {
         }
         let (queue, offset, key) = self.name(&held);
         let error = reason.to_string();
-        let retry = held.tag.apply(Input::Malformed { error: reason, limits: self.limits(now) });
+        let limits = self.limits(&held.tag, now);
+        let retry = held.tag.apply(Input::Malformed { error: reason, limits });
         let again_in =
             retry.and_then(Retry::delay).expect("a malformed message is never exhausted");
         out.events.push(Event::OverBudget { queue, offset, key, again_in, error });
@@ -165,6 +166,6 @@ impl Shard {
 
     fn has_worked_since_failure(&self, held: &Held) -> bool {
         let failure = held.tag.failure().suspicion().last_failure;
-        failure.is_some_and(|failure| self.flow.shared.has_worked_since(failure))
+        failure.is_some_and(|failure| self.flow.shared.has_worked_since(&held.message, failure))
     }
 }

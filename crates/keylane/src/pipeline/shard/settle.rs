@@ -399,7 +399,7 @@ impl Shard {
 
     /// Puts a returned message in front of all waiting messages of its lane.
     fn give_back(&mut self, held: Held) {
-        match self.lanes.blocking(held.lane_name(), held.epoch.number) {
+        match self.lanes.blocking(held.lane_name(), &held.tag, held.epoch.number) {
             Some(lane) => self.lanes.unpark(lane, held),
             None => self.intake.push_returned(held),
         }

@@ -36,6 +36,7 @@ impl Topics {
             index: by_name.len(),
             origin: self.origin,
             successes: AtomicU64::new(0),
+            failures: AtomicU64::new(0),
             worked_at: AtomicU64::new(0),
             streak: Mutex::new(None),
             waiters: Waiters::default(),
@@ -53,6 +54,7 @@ pub(crate) struct Topic {
     index: usize,
     origin: Instant,
     successes: AtomicU64,
+    failures: AtomicU64,
     /// The latest start of a successful call, in nanoseconds since `origin`.
     worked_at: AtomicU64,
     streak: Mutex<Option<Streak>>,
@@ -78,6 +80,15 @@ impl Topic {
 
     pub(crate) fn successes(&self) -> u64 {
         self.successes.load(Ordering::Relaxed)
+    }
+
+    /// Returns the failed attempts that were reported to flow control.
+    pub(crate) fn failures(&self) -> u64 {
+        self.failures.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn count_failure(&self) {
+        self.failures.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns the messages that wait for a token: those of the topic, then all of the consumer.

@@ -39,6 +39,9 @@ impl Flow {
     /// attempts.
     pub(crate) fn record(&self, report: &mut CallReport, now: Instant) -> bool {
         self.record_keys(report);
+        for failed in &report.failed {
+            failed.topic.count_failure();
+        }
         self.update(now, |state| {
             state.metrics.timed_out += u64::from(report.has_timed_out);
             state.latency.merge(report.unreported);
@@ -69,6 +72,15 @@ impl Flow {
         tenant: Option<Standing>,
     ) -> bool {
         let Some(breaker) = state.limiter.breaker_mut() else { return false };
+        if tenant.is_some() && !self.independent.is_empty() {
+            // Only the topic's own breaker judges its failures, and they lower no shared limit.
+            report.find_witnesses(breaker, false, state.now);
+            report.record_in(breaker, Attribution::Nobody, 0, state.now);
+            if !report.succeeded.is_empty() {
+                state.latency.add(report.took);
+            }
+            return false;
+        }
         report.find_witnesses(breaker, tenant == Some(Standing::Down), state.now);
         if report.is_part {
             return report.record_in(breaker, Attribution::Nobody, 0, state.now);

@@ -19,10 +19,22 @@ impl Flow {
         all.is_some_and(|((table, tenant), since)| table.has_opened_since(tenant, since))
     }
 
-    /// Returns whether a call that started after `failure` has succeeded. Always `false` without a
-    /// breaker, because only the breaker records successes.
-    pub(crate) fn has_worked_since(&self, failure: Instant) -> bool {
+    /// Returns whether a call to the message's service has started after `failure`, and succeeded.
+    /// Always `false` if nothing records successes.
+    pub(crate) fn has_worked_since(&self, message: &Message, failure: Instant) -> bool {
+        if !self.independent.is_empty() {
+            return self.topics.get(message.topic()).has_worked_since(failure);
+        }
         self.state.lock().limiter.breaker().is_some_and(|breaker| breaker.worked_since(failure))
+    }
+
+    /// Returns how long the service of a message has been down in total: the open time of its
+    /// independent topic's breaker, or else of the consumer's.
+    pub(crate) fn outage_time_of(&self, tag: &Tag, now: Instant) -> Duration {
+        match self.tenants.as_ref().zip(tag.tenant()) {
+            Some((table, tenant)) if !self.independent.is_empty() => table.open_time(tenant, now),
+            _ => self.outage_time(now),
+        }
     }
 
     /// Returns how long the consumer's breaker has been open in total.

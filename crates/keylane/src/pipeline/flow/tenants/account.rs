@@ -6,22 +6,22 @@ use std::time::{Duration, Instant};
 
 use super::direct::Watchlist;
 use super::fairness::{Fairness, Time};
+use super::independent::Share;
 use super::outage::{Outage, Peers};
 use super::turn::{Denial, Ended, Grant, Request, Role};
 use super::usage::Usage;
 use super::workers::{UsageSnapshot, Workers};
 use crate::config::{Limits, Rate};
-use crate::control::{TenantState, TenantStatus, TenantUsage};
-use crate::observer::Event;
+use crate::control::{TenantState, TenantUsage};
 use crate::pipeline::flow::breaker::Breaker;
 use crate::pipeline::flow::limiter::{Limiter, Taken};
 use crate::pipeline::flow::report::{Attribution, CallReport};
 use crate::pipeline::flow::rules::Rules;
 use crate::pipeline::shared::failure::{Exhaustion, Suspicion};
 use crate::pipeline::shared::tenant::Tenant;
-use crate::report::ShownKey;
 
 mod holds;
+mod status;
 
 /// How long a call is reserved for a shard that has been notified to try again. The reservation
 /// expires because the shard may have no message of this tenant left.
@@ -66,6 +66,8 @@ pub(super) struct ConsumerContext<'a> {
 pub(super) struct Account {
     tenant: Tenant,
     limits: Limits,
+    /// Set if the tenant is an independent topic.
+    pub(super) share: Option<Share>,
     is_paused: bool,
     pub(super) usage: Usage,
     time: Time,
@@ -114,6 +116,7 @@ impl Account {
         let mut account = Self {
             tenant: tenant.clone(),
             limits: Limits::default(),
+            share: None,
             is_paused: false,
             usage: Usage::new(tenant.id()),
             time: 0,
@@ -225,6 +228,7 @@ impl Account {
         };
         self.time += if is_outage { PROBE_PRICE } else { 0 };
         self.has_probed = is_outage;
+        let messages = self.share.map_or(messages, |share| share.call_size(messages));
         let Taken { messages, is_probe } = self.limiter.take(messages, now);
         let grant = Grant {
             messages,
@@ -261,6 +265,7 @@ impl Account {
             || self.is_paused
             || self.limiter.rate().is_some()
             || self.limits.concurrency.flatten().is_some()
+            || self.share.is_some_and(|share| share.needs_admission(self.usage.running()))
             || self.limiter.needs_successes();
         watchlist.set(self.tenant.id(), &mut self.is_listed, is_watched);
     }
@@ -331,10 +336,6 @@ impl Account {
         if is_rounded { workers.fairness.round(self.time) } else { self.time }
     }
 
-    pub(super) fn shown(&self, hide_keys: bool) -> ShownKey {
-        ShownKey::new(Some(self.tenant.name()), hide_keys)
-    }
-
     fn expire(&mut self, now: Instant) {
         self.queue.retain(|queued| queued.turn_ends.is_none_or(|at| now < at));
         self.limiter.expire(now);
@@ -366,8 +367,9 @@ impl Account {
         if self.is_paused || self.probe_at().is_some_and(|at| now < at) {
             return 0;
         }
-        let free =
-            self.limits.concurrency.flatten().map(|it| it.saturating_sub(self.usage.running()));
+        let limits = self.limits.concurrency.flatten().into_iter();
+        let limit = limits.chain(self.share.map(Share::workers)).min();
+        let free = limit.map(|calls| calls.saturating_sub(self.usage.running()));
         self.limiter.room(now).min(free.unwrap_or(usize::MAX))
     }
 
@@ -551,23 +553,6 @@ impl Account {
         self.opened_at.is_some_and(|at| at >= since)
     }
 
-    pub(super) fn take_events(&mut self, hide_keys: bool, now: Instant) -> Vec<Event> {
-        let tenant = || ShownKey::new(Some(self.tenant.name()), hide_keys);
-        let events =
-            self.limiter.breaker_mut().into_iter().flat_map(|breaker| breaker.events.drain(..));
-        let convert = |event| match event {
-            Event::BreakerOpened { error } => {
-                (self.opened_at, self.notifies_all) = (Some(now), true);
-                Some(Event::TenantFailing { tenant: tenant(), error })
-            }
-            Event::BreakerClosed { open_for } => {
-                Some(Event::TenantRecovered { tenant: tenant(), open_for })
-            }
-            _ => None,
-        };
-        events.filter_map(convert).collect()
-    }
-
     /// Returns the tenant's sort key for eviction, lowest first, or `None` if the account is in
     /// use.
     pub(super) fn eviction_rank(&self, now: Instant) -> Option<(bool, Instant)> {
@@ -575,20 +560,5 @@ impl Account {
             self.obstacle(now).is_some() || self.limiter.rate().is_some_and(|it| !it.is_full(now));
         (self.usage.is_idle() && !self.is_swept && self.queue.is_empty())
             .then_some((is_restricted, self.started_at))
-    }
-
-    pub(super) fn describe(&self, status: &mut TenantStatus, now: Instant) {
-        let is_limited = self.queue.iter().any(|queued| queued.turn_ends.is_none());
-        status.state = match self.obstacle(now) {
-            Some(obstacle) => obstacle,
-            None if self.is_down() => TenantState::Failing,
-            None if is_limited => TenantState::Limited,
-            None => TenantState::Active,
-        };
-        status.running += self.usage.running() as u64;
-        status.weight = self.occupant().weight;
-        status.error = self.outage.as_ref().map(|outage| outage.last_error().to_owned());
-        status.held_for = self.limiter.held_for(now);
-        status.is_at_own_limit = self.own_room(now) == 0;
     }
 }

@@ -5,7 +5,6 @@ use std::time::{Duration, Instant};
 use super::{CallReport, TenantTable};
 use crate::observer::Event;
 use crate::pipeline::shared::tenant::Tenant;
-use crate::report::ShownKey;
 
 impl TenantTable {
     /// Handles a message that the listener has postponed, by pausing all calls of its tenant if
@@ -23,7 +22,8 @@ impl TenantTable {
             if let Some(delay) =
                 state.update(tenant, |account, _, now| account.infer_hold(report, now))
             {
-                let tenant = Some(ShownKey::new(Some(tenant.name()), state.hide_keys));
+                let tenant =
+                    state.accounts.get(&tenant.id()).map(|held| held.shown(state.hide_keys));
                 state.events.push(Event::HoldStarted { tenant, delay });
             }
         });
@@ -32,7 +32,8 @@ impl TenantTable {
     pub(crate) fn hold(&self, tenant: &Tenant, delay: Duration, now: Instant) {
         self.change(now, |state| {
             if let Some(delay) = state.update(tenant, |account, _, now| account.hold(delay, now)) {
-                let tenant = Some(ShownKey::new(Some(tenant.name()), state.hide_keys));
+                let tenant =
+                    state.accounts.get(&tenant.id()).map(|held| held.shown(state.hide_keys));
                 state.events.push(Event::HoldStarted { tenant, delay });
             }
         });

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use super::fairness::{Fairness, Time};
 use super::stragglers::Stragglers;
 use crate::pipeline::flow::evidence::OVERDUE_MIN;
+use crate::pipeline::flow::independent::IndependentTopics;
 use crate::pipeline::shared::tenant::TenantId;
 
 /// A tenant is alone, and may use every worker, when no other has been active for this long.
@@ -61,9 +62,29 @@ pub(super) struct Workers {
     last: Option<(TenantId, Instant)>,
     /// When a tenant other than the one in `last` was last active.
     other_at: Option<Instant>,
+    /// Set if the tenants are independent topics.
+    dedicated: Option<Dedicated>,
+}
+
+/// The workers that belong to independent topics.
+#[derive(Debug, Clone, Copy)]
+struct Dedicated {
+    topics: usize,
+    total: usize,
+    /// The most calls that may bypass the tenant table.
+    direct: usize,
 }
 
 impl Workers {
+    pub(super) fn new(independent: &IndependentTopics) -> Self {
+        let dedicated = (!independent.is_empty()).then(|| Dedicated {
+            topics: independent.iter().count(),
+            total: independent.workers(),
+            direct: independent.direct_workers(),
+        });
+        Self { dedicated, ..Self::default() }
+    }
+
     /// Sets the limits. Subtracts `direct`, the number of workers whose calls have bypassed the
     /// table.
     pub(super) fn set_limits(&mut self, limits: WorkerLimits, direct: usize) {
@@ -112,10 +133,16 @@ impl Workers {
     /// Returns how many calls may bypass the tenant table, in addition to the calls that it has
     /// admitted.
     pub(super) fn room_for_direct_calls(&self) -> usize {
-        self.unattributed_max().saturating_sub(self.running)
+        let most = self.dedicated.map_or(usize::MAX, |dedicated| dedicated.direct);
+        self.unattributed_max().min(most).saturating_sub(self.running)
     }
 
+    /// Returns whether the tenant competes with no other for workers. An independent topic does only
+    /// under a limit for the whole consumer, and then even if the others have long been quiet.
     fn is_alone(&self, tenant: TenantId, now: Instant) -> bool {
+        if let Some(Dedicated { topics, total, .. }) = self.dedicated {
+            return topics == 1 || self.limits.ceiling >= total;
+        }
         let other_at = self.last.filter(|it| it.0 != tenant).map(|it| it.1).or(self.other_at);
         other_at.is_none_or(|at| now >= at + ALONE_AFTER)
     }

@@ -35,6 +35,8 @@ impl SourceLoop {
 
     pub(super) fn tenant_problems(&self, now: Instant) -> Vec<Problem> {
         let after = BACKLOGGED.min(self.config.stall_after);
+        // Routes are few, so each gets a problem of its own.
+        let has_routes = self.config.has_independent_topics();
         let mut tenants = self.tenants(now);
         tenants.retain(|status| {
             let is_held_long = status.held_for.is_some_and(|left| left >= LONG_HOLD);
@@ -47,11 +49,13 @@ impl SourceLoop {
         for status in &tenants {
             let error = status.error.as_deref().filter(|_| status.state == TenantState::Failing);
             let cause = error.map(cause_of);
-            match named.iter().position(|(it, _)| cause.is_some() && it.cause == cause) {
+            let merges = cause.is_some() && !has_routes;
+            match named.iter().position(|(problem, _)| merges && problem.cause == cause) {
                 Some(index) => named[index].1 += 1,
-                None if named.len() == NAMED => more += 1,
+                None if named.len() == NAMED && !has_routes => more += 1,
                 None => {
-                    let problem = Problem::new(ProblemKind::Tenant, None, describe(status));
+                    let problem =
+                        Problem::new(ProblemKind::Tenant, None, describe(status, has_routes));
                     named.push((Problem { cause, ..problem }, 0));
                 }
             }
@@ -63,10 +67,13 @@ impl SourceLoop {
             problem
         });
         let more = (more > 0).then(|| format!("{more} more tenants are failing or backlogged"));
-        let failing = tenants.iter().any(|it| it.state == TenantState::Failing).then(|| {
-            let what = "a tenant's calls keep failing; the problem `tenant` has its error";
-            Problem::new(ProblemKind::TenantFailing, None, what.to_owned())
-        });
+        let failing =
+            tenants.iter().find(|status| status.state == TenantState::Failing).map(|status| {
+                let noun = status.tenant.tenant_noun();
+                let what =
+                    format!("a {noun}'s calls keep failing; the problem `tenant` has its error");
+                Problem::new(ProblemKind::TenantFailing, None, what)
+            });
         named
             .chain(more.map(|what| Problem::new(ProblemKind::Tenant, None, what)))
             .chain(failing)
@@ -76,8 +83,12 @@ impl SourceLoop {
 
 /// Describes a tenant's status, with a hint on how to end its wait. The status of a tenant under a
 /// hold already includes such a hint.
-fn describe(status: &TenantStatus) -> String {
+fn describe(status: &TenantStatus, is_route: bool) -> String {
     let remedy = match status.state {
+        TenantState::Limited if is_route => " (see the route's `concurrency`)",
+        TenantState::Failing if is_route => {
+            " (until a call succeeds; if only poison messages are left, `keylane unblock`)"
+        }
         TenantState::Limited => " (see `tenants.concurrency` and `tenants.rate`)",
         TenantState::Paused => {
             " (`Consumer::set_rules` ends the pause; in a service, `keylane rules remove`)"

@@ -31,6 +31,8 @@ pub(crate) struct Keys {
     hash: Hash,
     no_key: NoKey,
     route_by: Option<RouteBy>,
+    /// The topics to which `route_by` applies, or `None` for all topics.
+    routed_topics: Option<Arc<[String]>>,
     order_by: Option<OrderBy>,
     default_order: Option<Arc<dyn DefaultOrder>>,
     no_key_is_explicit: bool,
@@ -75,6 +77,7 @@ impl Keys {
             hash,
             no_key: config.no_key,
             route_by,
+            routed_topics: config.routed_topics.clone(),
             order_by,
             default_order: config.default_order.clone(),
             no_key_is_explicit: config.no_key_is_explicit,
@@ -109,10 +112,20 @@ impl Keys {
             return self.by_key(message, message.key_bytes(), Route::Key);
         }
         match (&self.route_by, &self.queue) {
-            (Some(route_by), _) => self.by_routed(message, route(route_by, message)),
-            (None, Some(queue)) if queue.has_default_order => self.by_default_order(message),
-            (None, _) => self.by_order(message, message.key_bytes(), Route::Key),
+            (Some(route_by), _) if self.is_routed(message) => {
+                self.by_routed(message, route(route_by, message))
+            }
+            (_, Some(queue)) if queue.has_default_order => self.by_default_order(message),
+            _ => self.by_order(message, message.key_bytes(), Route::Key),
         }
+    }
+
+    /// Returns whether `route_by` applies to the message's topic.
+    #[inline(always)]
+    fn is_routed(&self, message: &Message) -> bool {
+        let Some(topics) = &self.routed_topics else { return true };
+        let topic = message.topic();
+        topics.iter().any(|routed| routed == topic)
     }
 
     /// Like [`target`](Self::target), but also attaches the tenant. If the routing pool has already
@@ -120,7 +133,10 @@ impl Keys {
     #[inline(always)]
     pub(super) fn target_from(&mut self, ahead: &mut RoutedAhead, message: &Message) -> Target {
         let (mut target, name) = match ahead.take(message.offset()) {
-            Some((routed, name)) => (self.by_routed(message, routed), Some(name)),
+            Some((routed, name)) if self.is_routed(message) => {
+                (self.by_routed(message, routed), Some(name))
+            }
+            Some((_, name)) => (self.target(message), Some(name)),
             None => (self.target(message), None),
         };
         if let Some((function, names)) = &mut self.tenants {

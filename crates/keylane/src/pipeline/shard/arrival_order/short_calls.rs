@@ -32,6 +32,8 @@ pub(super) struct ShortCalls {
     /// The short calls that have ended since the last check.
     ended: u32,
     long_checks: u8,
+    /// The long calls that the last check has found.
+    long_calls: usize,
     /// The number of short calls that have recently ended and were not replaced. A call may bypass
     /// the tenant table only by replacing such a call, so only calls that the table admits can
     /// raise concurrency. The table's limits thus also apply to a burst of hanging calls on a quiet
@@ -52,6 +54,7 @@ impl ShortCalls {
             check_at: now,
             ended: 0,
             long_checks: 0,
+            long_calls: 0,
             vacancies: 0,
             vacancies_expire: now,
         };
@@ -66,6 +69,7 @@ impl ShortCalls {
     pub(super) fn check(&mut self, long_calls: usize, now: Instant) {
         let are_short = long_calls <= self.calls_max / 8 || self.has_full_rate(now);
         (self.checked_at, self.ended) = (now, 0);
+        self.long_calls = long_calls;
         self.long_checks = if are_short { 0 } else { LONG_CHECKS.min(self.long_checks + 1) };
         self.check_at = now + CHECK_INTERVAL;
         if self.vacancies_expire <= now {
@@ -80,6 +84,10 @@ impl ShortCalls {
     fn has_full_rate(&self, now: Instant) -> bool {
         let elapsed = now.saturating_duration_since(self.checked_at).max(CHECK_INTERVAL);
         TIME_PER_WORKER.saturating_mul(self.ended).saturating_mul(self.shards) >= elapsed
+    }
+
+    pub(super) fn long_calls(&self) -> usize {
+        self.long_calls
     }
 
     pub(super) fn are_mostly_short(&self) -> bool {

@@ -13,7 +13,7 @@ impl Lanes {
     /// Parks a new message, and returns the older message that it has replaced. The caller must
     /// finish the older message. The keys of running calls must already be held (locked).
     pub(in crate::pipeline::shard) fn park_newest(&mut self, new: Held) -> Option<Held> {
-        let Some(at) = self.blocking(new.lane_name(), new.epoch.number) else {
+        let Some(at) = self.blocking(new.lane_name(), &new.tag, new.epoch.number) else {
             self.park_ready(new);
             return None;
         };

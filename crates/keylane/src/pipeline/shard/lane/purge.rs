@@ -3,7 +3,7 @@
 
 use keylane_source::Offset;
 
-use super::{Held, Lane, LaneName, LaneRef, LaneState, Lanes};
+use super::{Held, Lane, LaneName, LaneRef, LaneState, Lanes, Tag};
 use crate::control::{Action, ControlError};
 use crate::pipeline::flow::rules::Ruling;
 
@@ -50,11 +50,11 @@ impl Lanes {
     /// Applies an action to the lane, whose first message is at `offset` and not in flight.
     pub(in crate::pipeline::shard) fn unblock(
         &mut self,
-        (name, epoch): (LaneName<&[u8]>, u64),
+        (name, tag, epoch): (LaneName<&[u8]>, &Tag, u64),
         offset: Offset,
         action: Action,
     ) -> Result<(), ControlError> {
-        let at = self.keys.find(name).and_then(|key| self.keys[key].lane(epoch));
+        let at = self.keys.find(name, tag).and_then(|key| self.keys[key].lane(epoch));
         let at = at.ok_or(ControlError::NotBlocked)?;
         let lane = &mut self.lanes[at.slot];
         if lane.is_stopped() {
