@@ -7,6 +7,10 @@ use bytes::Bytes;
 
 use crate::{Commit, Headers};
 
+mod topic_name;
+
+use topic_name::TopicName;
+
 /// A message to be stored in a topic.
 ///
 /// ```
@@ -17,7 +21,7 @@ use crate::{Commit, Headers};
 /// ```
 #[derive(Clone, PartialEq, Eq)]
 pub struct Output {
-    topic: Arc<str>,
+    topic: TopicName,
     partition: Option<u32>,
     key: Option<Bytes>,
     payload: Option<Bytes>,
@@ -26,9 +30,9 @@ pub struct Output {
 
 impl Output {
     /// Creates a message for this topic, without key, payload or headers.
-    pub fn to(topic: impl Into<Arc<str>>) -> Self {
-        let (partition, key, payload, headers) = (None, None, None, Headers::default());
-        Self { topic: topic.into(), partition, key, payload, headers }
+    pub fn to(topic: impl AsRef<str>) -> Self {
+        let topic = TopicName::new(topic.as_ref());
+        Self { topic, partition: None, key: None, payload: None, headers: Headers::default() }
     }
 
     /// Sets the partition. By default, the partition is derived from the key.
@@ -60,31 +64,37 @@ impl Output {
     }
 
     /// The topic.
+    #[inline]
     pub fn topic(&self) -> &str {
-        &self.topic
+        self.topic.as_str()
     }
 
     /// Returns the partition, if one was set.
+    #[inline]
     pub fn partition(&self) -> Option<u32> {
         self.partition
     }
 
     /// Returns the key, if one was set.
+    #[inline]
     pub fn key(&self) -> Option<&[u8]> {
         self.key.as_deref()
     }
 
     /// Returns the payload, if one was set.
+    #[inline]
     pub fn payload(&self) -> Option<&[u8]> {
         self.payload.as_deref()
     }
 
     /// The headers.
+    #[inline]
     pub fn headers(&self) -> &Headers {
         &self.headers
     }
 
     /// Returns the total size of key, payload and headers in bytes.
+    #[inline]
     pub fn size(&self) -> usize {
         let length = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len);
         length(&self.key) + length(&self.payload) + self.headers.size()
@@ -95,7 +105,7 @@ impl fmt::Debug for Output {
     /// Prints the payload's length, but never its content.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Output")
-            .field("topic", &self.topic)
+            .field("topic", &self.topic())
             .field("key", &self.key)
             .field("payload_len", &self.payload.as_ref().map(Bytes::len))
             .finish_non_exhaustive()
