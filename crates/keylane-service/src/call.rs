@@ -22,7 +22,7 @@ const HOLD_MAX: Duration = Duration::from_secs(24 * 3_600);
 
 /// The data that all calls of a service share.
 pub(crate) struct Shared<S> {
-    pub(crate) state: S,
+    pub(crate) state: Arc<S>,
     pub(crate) routing: Arc<Routing>,
     pub(crate) consumer: ConsumerSlot,
 }
@@ -172,7 +172,7 @@ impl<S> Call<S> {
         Some(Frame::of(&self.message, Part::Payload)?.id.to_string())
     }
 
-    /// Returns the tenant that `tenant_field` or `tenant_header` selects.
+    /// Returns the tenant that `tenant_field` or `tenant_header` selects, or the topic of a route.
     pub fn tenant(&self) -> Option<&[u8]> {
         let find = || self.shared.routing.tenant(&self.message).map(Cow::into_owned);
         self.tenant.get_or_init(find).as_deref()
@@ -220,7 +220,7 @@ impl<S> Call<S> {
 
     /// Suspends all calls for this message's tenant for `delay`, at most a day, and returns the
     /// outcome that redelivers the message afterwards without using an attempt. If the service has
-    /// no tenants, this is [`hold_all`](Self::hold_all).
+    /// routes, it suspends the route; with neither, this is [`hold_all`](Self::hold_all).
     ///
     /// The hold is logged and shown, and `keylane release` ends it. In a [unit test](Self::new)
     /// this returns [`Outcome::TryLater`].
@@ -250,8 +250,11 @@ impl<S> Call<S> {
 impl Call<()> {
     /// Creates the call that a running service would make for this message. Used by the check.
     pub(crate) fn rehearsed(routing: &Arc<Routing>, message: Message) -> Self {
-        let shared =
-            Shared { state: (), routing: Arc::clone(routing), consumer: ConsumerSlot::default() };
+        let shared = Shared {
+            state: Arc::new(()),
+            routing: Arc::clone(routing),
+            consumer: ConsumerSlot::default(),
+        };
         Self { shared: Arc::new(shared), message, ..Self::new(()) }
     }
 }
@@ -262,7 +265,7 @@ impl<S> Call<S> {
     pub fn new(state: S) -> Self {
         Self {
             shared: Arc::new(Shared {
-                state,
+                state: Arc::new(state),
                 routing: Arc::default(),
                 consumer: ConsumerSlot::default(),
             }),

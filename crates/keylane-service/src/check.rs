@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use keylane::{BoxError, Message};
 
-use crate::launch::{Concurrency, Origin, Parts, Plan};
+use crate::launch::{Concurrency, EnginePlan, Origin, Parts, Plan};
 use crate::source::Sink;
 use crate::{Error, Settings};
 use inspection::Inspection;
@@ -27,7 +27,7 @@ mod states;
 mod threads;
 
 /// Decodes a message, and drops the value.
-pub(crate) type Verify = Box<dyn Fn(&Message) -> Result<(), BoxError> + Send + Sync>;
+pub(crate) type Verify = Arc<dyn Fn(&Message) -> Result<(), BoxError> + Send + Sync>;
 
 /// Reads the setting `check`.
 pub(crate) fn requested(settings: &mut Settings) -> Result<Option<Format>, Error> {
@@ -41,6 +41,20 @@ pub(crate) fn requested(settings: &mut Settings) -> Result<Option<Format>, Error
 
 pub(crate) fn run(parts: Parts, concurrency: Concurrency, verify: Verify) -> Check {
     run_with(parts, concurrency, verify, None)
+}
+
+/// Describes each route, as the program and the settings define it.
+fn routes(engine: &EnginePlan) -> impl Iterator<Item = Finding> {
+    engine.routes.iter().map(|route| {
+        let topic = route.topic();
+        let key = engine.watches.of_topic(topic).keys().key_name();
+        let letters = engine.subscription.letters.of(topic).map(|letters| &letters.name);
+        let to = letters.map(|name| format!(", dead letters to {name}")).unwrap_or_default();
+        let what = format!("route {topic}: {}, in order of {key}{to}", route.describe());
+        Finding::passed("route", what).with_facts(serde_json::json!({
+            "topic": topic, "concurrency": route.workers(), "dead_letter_topic": letters,
+        }))
+    })
 }
 
 fn run_with(
@@ -70,6 +84,7 @@ fn run_with(
             "there is no dead-letter topic, so a failing or malformed message blocks its key";
         findings.push(Finding::warning("dead_letters", what, "set dead_letter_topic"));
     }
+    findings.extend(routes(&engine));
     findings.extend(
         origin.doubt(&engine.settings).map(|(what, fix)| Finding::warning("source", what, fix)),
     );

@@ -5,6 +5,7 @@
 //! | [`execute`](mod@execute) | carries out a command, with [`seek`] and [`blocked`] |
 //! | [`store`] | keeps a change in the process, the rules file or the state topic |
 //! | [`status`], [`problems`], [`meters`] | the member's snapshot, its problems, and its own metrics |
+//! | [`routes`] | the part of those that describes each route |
 //! | [`upkeep`], [`fetches`] | watch the rules file and the source |
 //! | [`group`] | applies the entries of the state topic |
 //! | [`agent`] | the periodic state topic thread, with [`pulse`] and [`report`] |
@@ -34,6 +35,7 @@ pub(crate) mod overview;
 pub(crate) mod problems;
 mod pulse;
 mod report;
+pub(crate) mod routes;
 mod seek;
 pub(crate) mod status;
 mod store;

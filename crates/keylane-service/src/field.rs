@@ -11,12 +11,14 @@ pub(crate) use keylane_identity::{IdentityVersion, Record};
 pub(crate) use labels::{key_of, tenant_of};
 pub(crate) use payload::Payload;
 pub(crate) use queue_lanes::QueueLanes;
+pub(crate) use routings::Routings;
 pub(crate) use scanner::{Found, NotJson};
 
 mod identity;
 mod labels;
 mod payload;
 mod queue_lanes;
+mod routings;
 mod scanner;
 
 /// The segments of a JSON pointer.

@@ -5,14 +5,33 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keylane::{
-    AsyncBatch, AsyncContext, BatchHandled, BatchOutcome, BoxError, Handled, Message, Outcome,
+    AsyncBatch, AsyncContext, BatchHandled, BatchOutcome, BoxError, Bytes, Handled, Message,
+    Outcome, Reply,
 };
-use tracing::{Level, Span};
+use serde::de::DeserializeOwned;
+use tracing::{Instrument, Level, Span};
 
 use crate::call::{BatchCall, Call, Shared};
+use crate::reply::Replies;
+use crate::schema::Schemas;
 
 /// Decodes a message, or says why it is malformed.
 pub(crate) type Decode<T> = Box<dyn Fn(&Message) -> Result<T, BoxError> + Send + Sync>;
+
+pub(crate) fn payload(message: &Message) -> Result<&Bytes, BoxError> {
+    let tombstone = "it has no payload, and the service does not accept tombstones";
+    message.payload_bytes().ok_or_else(|| tombstone.into())
+}
+
+pub(crate) fn json<T: DeserializeOwned>(schemas: &mut Schemas) -> Decode<T> {
+    let decoder = schemas.decoder();
+    Box::new(move |message| decoder.parse(message, payload(message)?))
+}
+
+/// Extends a decoder, so that a message without a payload becomes `None`.
+pub(crate) fn or_tombstone<T: 'static>(decode: Decode<T>) -> Decode<Option<T>> {
+    Box::new(move |message| message.payload().map(|_| decode(message)).transpose())
+}
 
 /// The arguments of a batch handler.
 type Arguments<T, S> = (Vec<T>, BatchCall<S>);
@@ -28,14 +47,92 @@ pub(crate) struct Intake<T, S> {
     /// Whether each call runs in an OpenTelemetry span.
     pub(crate) is_traced: bool,
     pub(crate) shared: Arc<Shared<S>>,
+    pub(crate) replies: Replies,
 }
 
 /// For each message of a batch, its outcome if it is withheld from the handler, or else `None`.
-pub(crate) struct Withheld(Vec<Option<Outcome>>);
+struct Withheld(Vec<Option<Outcome>>);
+
+/// A call of each kind of handler.
+impl<T, S> Intake<T, S> {
+    pub(crate) fn run<H, F>(
+        &self,
+        handler: &H,
+        message: Message,
+        context: AsyncContext,
+    ) -> impl Future<Output = Handled> + Send + use<T, S, H, F>
+    where
+        H: Fn(T, Call<S>) -> F,
+        F: Future<Output: Reply<Outcome>> + Send,
+    {
+        let replies = self.replies;
+        let span = self.span(&message, &context, 1);
+        let arguments = span.in_scope(|| self.message(message, context));
+        let future = span.in_scope(|| arguments.map(|(value, call)| handler(value, call)));
+        let handle = async move {
+            match future {
+                Ok(future) => replies.message(future.await),
+                Err(outcome) => Ok(outcome),
+            }
+        };
+        handle.instrument(span)
+    }
+
+    pub(crate) fn run_blocking<R: Reply<Outcome>>(
+        &self,
+        handler: &impl Fn(T, Call<S>) -> R,
+        message: Message,
+        context: AsyncContext,
+    ) -> Handled {
+        let _span = self.span(&message, &context, 1).entered();
+        match self.message(message, context) {
+            Ok((value, call)) => self.replies.message(handler(value, call)),
+            Err(outcome) => Ok(outcome),
+        }
+    }
+
+    pub(crate) fn run_batch<H, F>(
+        &self,
+        handler: &H,
+        batch: &AsyncBatch,
+    ) -> impl Future<Output = BatchHandled> + Send + use<T, S, H, F>
+    where
+        H: Fn(Vec<T>, BatchCall<S>) -> F,
+        F: Future<Output: Reply<BatchOutcome>> + Send,
+    {
+        let replies = self.replies;
+        let span = self.span(&batch[0], batch.context(0), batch.len());
+        let (arguments, withheld) = span.in_scope(|| self.batch(batch));
+        let size = arguments.as_ref().map_or(0, |(values, _)| values.len());
+        let future = span.in_scope(|| arguments.map(|(values, call)| handler(values, call)));
+        let handle = async move {
+            let handled = match future {
+                Some(future) => Some(replies.batch(future.await, size)),
+                None => None,
+            };
+            withheld.finish_batch(handled)
+        };
+        handle.instrument(span)
+    }
+
+    pub(crate) fn run_blocking_batch<R: Reply<BatchOutcome>>(
+        &self,
+        handler: &impl Fn(Vec<T>, BatchCall<S>) -> R,
+        batch: &AsyncBatch,
+    ) -> BatchHandled {
+        let _span = self.span(&batch[0], batch.context(0), batch.len()).entered();
+        let (arguments, withheld) = self.batch(batch);
+        let handled = arguments.map(|(values, call)| {
+            let size = values.len();
+            self.replies.batch(handler(values, call), size)
+        });
+        withheld.finish_batch(handled)
+    }
+}
 
 impl<T, S> Intake<T, S> {
     /// Creates the `tracing` span of a call.
-    pub(crate) fn span(&self, first: &Message, context: &AsyncContext, messages: usize) -> Span {
+    fn span(&self, first: &Message, context: &AsyncContext, messages: usize) -> Span {
         // Return early, or tracing's `log` feature would log every span in a program without a
         // subscriber.
         if !tracing::span_enabled!(Level::INFO) {
@@ -51,16 +148,12 @@ impl<T, S> Intake<T, S> {
     }
 
     /// Returns a handler's arguments, or the outcome of a malformed message.
-    pub(crate) fn message(
-        &self,
-        message: Message,
-        context: AsyncContext,
-    ) -> Result<(T, Call<S>), Outcome> {
+    fn message(&self, message: Message, context: AsyncContext) -> Result<(T, Call<S>), Outcome> {
         let call = Call::of(Arc::clone(&self.shared), message, context);
         Ok((self.value(call.message())?, call))
     }
 
-    pub(crate) fn value(&self, message: &Message) -> Result<T, Outcome> {
+    fn value(&self, message: &Message) -> Result<T, Outcome> {
         let routing = &self.shared.routing;
         if (!self.parses_json || routing.decodes_keys())
             && let Err(reason) = routing.check(message)
@@ -76,7 +169,7 @@ impl<T, S> Intake<T, S> {
     ///
     /// Handlers group a batch by the visible key. So if an entity's messages have different visible
     /// keys, the batch includes only those that have the same key as the entity's first message.
-    pub(crate) fn batch(&self, batch: &AsyncBatch) -> (Option<Arguments<T, S>>, Withheld) {
+    fn batch(&self, batch: &AsyncBatch) -> (Option<Arguments<T, S>>, Withheld) {
         let (mut values, mut calls, mut withheld) = (Vec::new(), Vec::new(), Vec::new());
         let mut blocked = HashSet::new();
         let has_merged = batch.iter().any(|message| self.shared.routing.may_be_merged(message));
@@ -107,7 +200,7 @@ impl<T, S> Intake<T, S> {
 
 impl Withheld {
     /// Merges the handler's result, if it was called, with the outcomes of the withheld messages.
-    pub(crate) fn finish_batch(self, handled: Option<BatchHandled>) -> BatchHandled {
+    fn finish_batch(self, handled: Option<BatchHandled>) -> BatchHandled {
         let Self(withheld) = self;
         let called = withheld.iter().filter(|outcome| outcome.is_none()).count();
         let outcome = handled.unwrap_or(Ok(BatchOutcome::Done))?;

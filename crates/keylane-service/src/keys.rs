@@ -14,10 +14,12 @@ use crate::{Error, Settings};
 pub(crate) use absence::Absence;
 pub(crate) use doubts::Doubts;
 pub(crate) use watch::KeyWatch;
+pub(crate) use watches::Watches;
 
 mod absence;
 mod doubts;
 mod watch;
+mod watches;
 
 pub(crate) const FIX_FOR_ORIGIN: &str =
     "correct origin_id_from; if only some messages have an id, set rare_selectors to true";
@@ -25,6 +27,7 @@ pub(crate) const FIX_FOR_ORIGIN: &str =
 pub(crate) type Barrier = Arc<dyn Fn(&Message) -> bool + Send + Sync>;
 
 /// The settings about keys, except those that select them.
+#[derive(Clone)]
 pub(crate) struct KeySettings {
     barrier: Option<Barrier>,
     barrier_field: Option<Field>,

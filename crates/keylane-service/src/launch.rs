@@ -18,28 +18,30 @@ use crate::control::group::Group;
 use crate::control::meters::install_recorder;
 use crate::control::{Member, Reports};
 use crate::error::explain;
-use crate::field::Routing;
 use crate::keys::Barrier;
 use crate::reply::Replies;
+use crate::route::Declared;
 use crate::schema::Schemas;
 use crate::service::hooks::{Amend, Skips};
 use crate::source::{Observed, Sink};
 use crate::state::gate::Gate;
 use crate::{Error, Settings};
-pub(crate) use plan::{EnginePlan, Origin, Plan};
+pub(crate) use plan::{EnginePlan, OPEN_MAX, Origin, Plan, SHARDS};
 use signals::Signals;
+pub(crate) use wiring::{Wiring, start};
 
 mod checks;
 mod name;
 mod plan;
 mod signals;
+mod wiring;
 
 pub(crate) type Builder = ConsumerBuilder<Box<dyn Source>>;
 pub(crate) type Customize = Box<dyn FnOnce(Builder) -> Builder + Send>;
 pub(crate) type IsState = Box<dyn Fn(&keylane::Message) -> bool + Send + Sync>;
 type OnStart = Box<dyn FnOnce(&Arc<Consumer>) + Send>;
-type Started = Result<Consumer, keylane::Error>;
-type Start = Box<dyn FnOnce(Builder, Arc<Routing>, ConsumerSlot, Replies) -> Started + Send>;
+pub(crate) type Started = Result<Consumer, keylane::Error>;
+type Start = Box<dyn FnOnce(Builder, Wiring) -> Started + Send>;
 
 /// The parts of a service that do not depend on its handler.
 #[derive(Default)]
@@ -56,6 +58,9 @@ pub(crate) struct Parts {
     pub(crate) clients: Option<crate::state::Clients>,
     pub(crate) reports: Reports,
     pub(crate) on_start: Option<OnStart>,
+    pub(crate) routes: Vec<Declared>,
+    #[cfg(feature = "opentelemetry")]
+    pub(crate) traces: Option<keylane::Traces>,
 }
 
 /// Whether a handler's calls run as futures or on threads.
@@ -82,7 +87,7 @@ impl Launch {
         start: F,
     ) -> Self
     where
-        F: FnOnce(Builder, Arc<Routing>, ConsumerSlot, Replies) -> Started + Send + 'static,
+        F: FnOnce(Builder, Wiring) -> Started + Send + 'static,
     {
         Self { parts, concurrency, verify, start: Box::new(start) }
     }
@@ -158,13 +163,12 @@ impl Launch {
             (std::mem::take(&mut self.parts.reports), self.parts.on_start.take());
         tokio::runtime::Handle::try_current()
             .map_err(|error| Error::start("start the service", error))?;
+        #[cfg(feature = "opentelemetry")]
+        let traces = self.parts.traces.take();
         let name = name::Name::claim(&mut self.parts.settings)?;
         let Plan { origin, listeners, stop_timeout, levels, delay, mut engine } =
             Plan::read(self.parts, self.concurrency)?;
-        engine.settings.ignored().for_each(|warning| log::warn!("{warning}"));
-        if let Some((what, fix)) = origin.doubt(&engine.settings) {
-            log::warn!("{what}; {fix}");
-        }
+        log_doubts(&origin, &engine);
         let listeners = listeners.bind(&engine.settings)?;
         // A process has only one metrics recorder. Install ours only if a listener will serve it,
         // so that the program can otherwise install its own.
@@ -184,35 +188,43 @@ impl Launch {
         let source = with_delay(engine.subscription.without_own_topics(source), delay);
         let gate = Arc::new(Gate::new(source.waker()));
         let (mut source, membership) = engine.state.start(source, Arc::clone(&gate))?;
-        if let Some(registry) = &engine.watch.keys().routing.registry {
+        if let Some(registry) = &engine.watches.common().keys().routing.registry {
             source = registry.gate(source)?;
         }
         let fetches = Arc::new(Fetches::default());
-        let (watch, observer) = (Arc::clone(&engine.watch), Arc::clone(&fetches));
-        watch.set_decoder(self.verify);
+        let watches = Arc::clone(&engine.watches);
+        let observer = Arc::clone(&fetches);
+        watches.set_decoder(&self.verify);
         let mut start = check::start::StartReport::new(broker.as_ref(), &engine)?;
         let source = Observed::new(source, move |event| {
             start.observe(event);
             observer.observe(event);
             if let SourceEvent::Fetched(fetch) = event {
-                watch.observe(&fetch.messages);
+                watches.observe(&fetch.messages);
             }
         });
         let builder = engine.builder(Box::new(source), sink)?;
-        let routing = Arc::clone(&engine.watch.keys().routing);
+        let watches = Arc::clone(&engine.watches);
+        let builder = builder.decodable(move |message| !watches.of(message).is_malformed(message));
         let slot = ConsumerSlot::default();
-        let consumer = (self.start)(builder, routing, slot.clone(), replies);
+        let wiring = Wiring {
+            watches: Arc::clone(&engine.watches),
+            consumer: slot.clone(),
+            replies,
+            stack_size: engine.settings.get("stack_size")?,
+            #[cfg(feature = "opentelemetry")]
+            traces,
+        };
+        let consumer = (self.start)(builder, wiring);
         let consumer = Arc::new(consumer.map_err(|error| explain(error, &engine.settings))?);
         slot.fill(&consumer);
         on_start.into_iter().for_each(|started| started(&consumer));
 
-        if !engine.has_sink {
-            log::info!("without dead_letter_topic, a failing or malformed message blocks its key");
-        }
         let group = membership.map(|membership| Group::new(membership, Arc::clone(&gate)));
         let member = Member {
             has_sink: Some(engine.has_sink),
-            watch: Some(engine.watch),
+            watches: Some(engine.watches),
+            routes: engine.route_counts,
             gate: Some(gate),
             fetches: Some(fetches),
             survey: engine.state.survey(),
@@ -226,6 +238,18 @@ impl Launch {
         let (admin_address, probes_address) = listeners.serve(&admin, &mut servers);
         let _claim = Box::new(name);
         Ok(Running { admin, admin_address, probes_address, stop_timeout, levels, servers, _claim })
+    }
+}
+
+fn log_doubts(origin: &Origin, engine: &EnginePlan) {
+    for warning in engine.settings.ignored() {
+        log::warn!("{warning}");
+    }
+    if let Some((what, fix)) = origin.doubt(&engine.settings) {
+        log::warn!("{what}; {fix}");
+    }
+    if !engine.has_sink {
+        log::info!("without dead_letter_topic, a failing or malformed message blocks its key");
     }
 }
 

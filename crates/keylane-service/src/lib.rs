@@ -36,8 +36,11 @@
 //! Messages of one key are handled in order, and different keys in parallel. Delivery is at least
 //! once, so make the handler idempotent. An error or a panic is retried while only its key waits.
 //!
-//! [`Service`] lists the decoders and the kinds of handlers, [`Call`] the context that a handler
-//! receives, and [`Reply`] the types that it may return. The crate logs through the `log` facade,
+//! [`Service`] lists the decoders and the kinds of handlers, and [`Service::route`] gives each topic
+//! a handler of its own. [`Call`] is the context that a handler receives, and [`Reply`] lists the
+//! types that it may return; [`Permanent`], [`Unavailable`] and [`Throttled`] pass through `?`.
+//!
+//! The crate logs through the `log` facade,
 //! and each call has a `tracing` span named `call`. Cargo features: `kafka`, `rocketmq`, `tls`,
 //! `schemas`, `opentelemetry`, and the Kafka logins `msk-iam`, `oidc` and `kerberos`.
 //!
@@ -104,6 +107,7 @@ pub mod outbound;
 mod protocol;
 mod rejected;
 mod reply;
+mod route;
 mod rules;
 mod schema;
 mod server;
@@ -122,9 +126,13 @@ pub use error::Error;
 pub use keylane::Reply;
 pub use launch::{Launch, Running};
 pub use rejected::Rejected;
+#[doc(hidden)]
+pub use route::topic_routes;
+pub use route::{Handler, Route};
 #[cfg(feature = "schemas")]
 pub use schema::SchemaRegistry;
-pub use service::Service;
+pub use service::{Routes, Service};
 pub use settings::Settings;
 
 pub use keylane::{self, BatchOutcome, BoxError, Bytes, Message, Outcome, Output};
+pub use keylane::{Permanent, Throttled, Unavailable};

@@ -7,9 +7,10 @@ use keylane::source::Source;
 use keylane::{Consumer, Options, Tenants};
 use serde_json::Value;
 
-use crate::field::{Field, IdentityVersion, QueueLanes, Routing, take_json, tenant_of};
-use crate::keys::KeyWatch;
+use crate::field::{Field, IdentityVersion, QueueLanes, Routing, Routings, take_json, tenant_of};
+use crate::keys::{KeyWatch, Watches};
 use crate::launch::Builder;
+use crate::route::RoutePlans;
 use crate::rules::{RateSpec, tenant_limits};
 use crate::schema::SchemaRegistry;
 use crate::{Error, Settings, defaults};
@@ -36,7 +37,7 @@ pub(crate) struct EngineOptions {
     /// Whether the source is RocketMQ or the program's own. Kafka's default order is only a part of
     /// the service's normalization.
     may_order_by_queue: bool,
-    pub(crate) routing: Arc<Routing>,
+    pub(crate) routings: Routings,
 }
 
 impl EngineOptions {
@@ -46,11 +47,13 @@ impl EngineOptions {
         has_sink: bool,
         has_own_source: bool,
         registry: Option<SchemaRegistry>,
+        routes: &RoutePlans,
     ) -> Result<Self, Error> {
         let table: TenantsTable = settings.take("tenants")?.unwrap_or_default();
         let (key, tenant) = (field(settings, "key")?, field(settings, "tenant")?);
         let decodes_keys = registry.as_ref().is_some_and(SchemaRegistry::decodes_keys);
-        let key = key.or(decodes_keys.then_some(Field::Key));
+        let own_key = decodes_keys.then_some(Field::Key);
+        let key = key.or(own_key.clone());
         let routing = Arc::new(Routing {
             key,
             tenant,
@@ -63,53 +66,67 @@ impl EngineOptions {
             queue_lanes: QueueLanes::default(),
         });
         let tenants = table.tenants(&routing, settings)?;
+        let of_routes = routes.iter().map(|route| {
+            let key = route.key(routing.key.as_ref()).or(own_key.clone());
+            (route.topic().to_owned(), Arc::new(Routing { key, ..Routing::clone(&routing) }))
+        });
+        let routings = Routings::new(Arc::clone(&routing), of_routes);
         let with_sink = if has_sink { defaults::WITH_SINK } else { &[] };
         for (name, value) in defaults::ALWAYS.iter().chain(with_sink) {
             settings.built_in(name, value);
         }
-        if let Some(version) = routing.version().filter(|_| !settings.is_off("route_version")) {
+        if let Some(version) = routings.version().filter(|_| !settings.is_off("route_version")) {
             settings.built_in("route_version", version);
-            if routing.key.is_some() {
+            if routings.in_use().any(|routing| routing.key.is_some()) {
                 settings.built_in("metadata_by_key", true);
             }
         }
         let can_be_off =
             |name: &str| name.contains('.') || OPTIONAL.split(' ').any(|it| it == name);
         let may_order_by_queue = has_own_source || routing.source_key.is_some();
-        Ok(Self { options: settings.rest(can_be_off)?, tenants, may_order_by_queue, routing })
+        Ok(Self { options: settings.rest(can_be_off)?, tenants, may_order_by_queue, routings })
     }
 
     /// Creates the engine's builder with these options.
-    pub(crate) fn builder(&self, source: Box<dyn Source>, watch: &Arc<KeyWatch>) -> Builder {
+    pub(crate) fn builder(&self, source: Box<dyn Source>, watches: &Arc<Watches>) -> Builder {
+        let (keyed, unkeyed): (Vec<_>, Vec<_>) =
+            self.routings.in_use().partition(|routing| routing.key.is_some());
         // A selected key replaces the source's order. So does the service's own normalization of
         // keys, but not for the messages that the source orders by queue.
-        let order = if self.routing.key.is_none() { source.default_order() } else { None };
+        let order = if unkeyed.is_empty() { None } else { source.default_order() };
         let mut builder = Consumer::builder(source);
-        if self.routing.key.is_some() {
+        if !keyed.is_empty() {
             // The routing function never returns an error, because the engine would retry the
             // message. A malformed message is dead-lettered later instead, when it is decoded for
             // the handler.
-            let watch = Arc::clone(watch);
-            builder = builder.route_by(move |message| Ok(watch.route(message)));
+            let watches = Arc::clone(watches);
+            builder = builder.route_by(move |message| Ok(watches.of(message).route(message)));
         }
-        builder = builder.key_advice(Arc::<KeyWatch>::clone(watch));
-        let routing = Arc::clone(&self.routing);
-        builder = builder.order_by(routing.fingerprint(), move |message, key| {
-            let identity = routing.identity(message, key);
+        if !keyed.is_empty() && !unkeyed.is_empty() {
+            let routes = self.routings.routes().filter(|(_, routing)| routing.key.is_some());
+            builder = builder.route_only(routes.map(|(topic, _)| topic.to_owned()).collect());
+        }
+        builder = builder.key_advice(Arc::<Watches>::clone(watches));
+        let routings = self.routings.map(Arc::clone);
+        builder = builder.order_by(routings.fingerprint(), move |message, key| {
+            let identity = routings.of(message).identity(message, key);
             (*identity != *key).then(|| identity.into_owned())
         });
         if let Some(order) = order.filter(|_| self.may_order_by_queue) {
-            self.routing.queue_lanes.adopt(order);
+            for routing in unkeyed {
+                routing.queue_lanes.adopt(Arc::clone(&order));
+            }
             builder = builder.keep_queue_lanes();
         }
-        let former = Routing { identity_version: IdentityVersion::V1, ..(*self.routing).clone() };
-        builder = builder.former_order_by(former.fingerprint(), move |message, key| {
-            Some(former.identity(message, key).into_owned())
+        let former = self.routings.map(|routing| {
+            Arc::new(Routing { identity_version: IdentityVersion::V1, ..Routing::clone(routing) })
         });
-        let keys = watch.keys();
-        if keys.barrier.is_some() || keys.requires_key() || self.routing.places_tombstones() {
-            let watch = Arc::clone(watch);
-            builder = builder.barrier(move |message| watch.is_barrier(message));
+        builder = builder.former_order_by(former.fingerprint(), move |message, key| {
+            Some(former.of(message).identity(message, key).into_owned())
+        });
+        if watches.in_use().any(KeyWatch::may_find_barriers) {
+            let watches = Arc::clone(watches);
+            builder = builder.barrier(move |message| watches.of(message).is_barrier(message));
         }
         self.tenants.iter().cloned().fold(builder, Builder::tenants).options(self.options.clone())
     }
@@ -166,9 +183,9 @@ fn source_key(settings: &Settings) -> Result<Option<String>, Error> {
     Ok(Some(text))
 }
 
-/// Reads `{of}_field` and `{of}_header`, where `of` is `key` or `tenant`. If both are set, the one
+/// Reads `{of}_field` and `{of}_header`, where `of` ends in `key` or `tenant`. If both are set, the one
 /// in the higher settings layer wins.
-fn field(settings: &mut Settings, of: &str) -> Result<Option<Field>, Error> {
+pub(crate) fn field(settings: &mut Settings, of: &str) -> Result<Option<Field>, Error> {
     let (field, header) = (format!("{of}_field"), format!("{of}_header"));
     let json = take_json(settings, &field)?;
     let named = settings.take(&header)?.map(Field::Header);
@@ -190,8 +207,9 @@ mod tests {
         let settings = Settings::new().set("rocketmq.servers", "127.0.0.1:1", "test");
         let mut settings = settings.set(setting.0, setting.1, "test");
         settings.take::<serde::de::IgnoredAny>("rocketmq").unwrap();
-        let routing = EngineOptions::read(&mut settings, false, false, None).unwrap().routing;
-        (settings.get("route_version").unwrap(), routing.fingerprint())
+        let options =
+            EngineOptions::read(&mut settings, false, false, None, &RoutePlans::default());
+        (settings.get("route_version").unwrap(), options.unwrap().routings.fingerprint())
     }
 
     #[test]

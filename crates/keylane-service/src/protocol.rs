@@ -49,7 +49,7 @@ pub(crate) use rule::{from_hex, limits as tenant_limits, to_hex};
 pub(crate) use status::NOTICE;
 pub use status::{
     Breaker, Counters, Gauges, Health, HotKey, Identity, Latencies, Letters, MemberStatus,
-    Partition, Problem, Recent, SourceName, Tenant, Unowned, split_queue,
+    Partition, Problem, Recent, RouteStatus, SourceName, Tenant, Unowned, split_queue,
 };
 pub use until::Until;
 pub use validate::Abilities;

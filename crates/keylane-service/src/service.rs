@@ -9,33 +9,29 @@ use keylane::{
     Message, Outcome, listen,
 };
 use serde::de::DeserializeOwned;
-use tracing::Instrument;
 
-use crate::call::Shared;
-use crate::intake::{Decode, Intake};
-use crate::launch::{Builder, Concurrency, Launch, Parts};
+use crate::check::Verify;
+use crate::intake::{Decode, Intake, json, or_tombstone, payload};
+use crate::launch::{Builder, Concurrency, Launch, Parts, Started, Wiring, start};
 use crate::source::Sink;
 use crate::{BatchCall, Call, Error, Reply, Settings};
+pub use routes::Routes;
 
 pub(crate) mod hooks;
+mod routes;
 
 /// Builds a consumer whose handler takes values of type `T`, with its probes and admin API.
 ///
 /// Without [`json`](Self::json) or [`decode`](Self::decode), the handler gets the payload's bytes.
 /// A message that cannot be decoded is dead-lettered without retries. If there is no dead-letter
 /// topic, it blocks its key until an operator acts.
+///
+/// For a handler per topic, use [`route`](Self::route).
 #[must_use]
 pub struct Service<T = Bytes> {
     parts: Parts,
     decode: Decode<T>,
     parses_json: bool,
-    #[cfg(feature = "opentelemetry")]
-    traces: Option<keylane::Traces>,
-}
-
-fn payload(message: &Message) -> Result<&Bytes, BoxError> {
-    let tombstone = "it has no payload, and the service does not accept tombstones";
-    message.payload_bytes().ok_or_else(|| tombstone.into())
 }
 
 impl Service {
@@ -45,8 +41,6 @@ impl Service {
             parts: Parts { settings, ..Parts::default() },
             decode: Box::new(|message| payload(message).cloned()),
             parses_json: false,
-            #[cfg(feature = "opentelemetry")]
-            traces: None,
         }
     }
 
@@ -62,9 +56,8 @@ impl Service {
     /// Decodes payloads as JSON. With the setting `schema_registry`, it also decodes Avro, Protobuf
     /// and JSON Schema in Confluent's wire format.
     pub fn json<T: DeserializeOwned + 'static>(mut self) -> Service<T> {
-        let decoder = self.parts.schemas.decoder();
-        let parse = move |message: &Message| decoder.parse(message, payload(message)?);
-        Service { parses_json: true, ..self.decode_message(parse) }
+        let decode = json(&mut self.parts.schemas);
+        Service { parts: self.parts, decode, parses_json: true }
     }
 
     /// Decodes payloads with a function, for any other format. An error means that the message is
@@ -89,13 +82,7 @@ impl Service {
 
 impl<T: 'static> Service<T> {
     fn map<U>(self, decode: impl FnOnce(Decode<T>) -> Decode<U>) -> Service<U> {
-        Service {
-            parts: self.parts,
-            decode: decode(self.decode),
-            parses_json: self.parses_json,
-            #[cfg(feature = "opentelemetry")]
-            traces: self.traces,
-        }
+        Service { parts: self.parts, decode: decode(self.decode), parses_json: self.parses_json }
     }
 
     /// Passes a message without a payload to the handler as `None`. Otherwise it is malformed.
@@ -105,9 +92,7 @@ impl<T: 'static> Service<T> {
     /// field differ, the tombstone is a [barrier](Self::barrier), unless the setting
     /// `tombstone_barriers` is off. It has no [`tenant_field`](Self::tenant_field).
     pub fn tombstones(self) -> Service<Option<T>> {
-        self.map(|decode| {
-            Box::new(move |message| message.payload().map(|_| decode(message)).transpose())
-        })
+        self.map(or_tombstone)
     }
 
     fn set_default(mut self, name: &str, value: &str) -> Self {
@@ -233,43 +218,10 @@ impl<T: 'static> Service<T> {
     /// The handler's spans are nested under it. That includes `tracing` spans, if the subscriber
     /// has the layer of `tracing-opentelemetry`.
     #[cfg(feature = "opentelemetry")]
-    pub fn traced(self, traces: keylane::Traces) -> Self {
-        Self { traces: Some(traces), ..self }
+    pub fn traced(mut self, traces: keylane::Traces) -> Self {
+        self.parts.traces = Some(traces);
+        self
     }
-}
-
-/// Creates the `Launch` of a service. `$listener` is an expression that builds the engine's
-/// listener from the service's `Intake`.
-macro_rules! launch {
-    ($service:ident, $state:ident, $on:ident, |$intake:ident, $replies:ident| $listener:expr) => {{
-        #[cfg(feature = "opentelemetry")]
-        let is_traced = $service.traces.is_some();
-        #[cfg(not(feature = "opentelemetry"))]
-        let is_traced = false;
-        // The startup check has no listener, so it calls the decoder directly.
-        let decode = Arc::new($service.decode);
-        let for_check = Arc::clone(&decode);
-        let verify = Box::new(move |message: &Message| for_check(message).map(drop));
-        let handler = (Concurrency::$on, verify as _);
-        Launch::new(
-            $service.parts,
-            handler,
-            move |builder: Builder, routing, consumer, $replies| {
-                let shared = Arc::new(Shared { state: $state, routing, consumer });
-                let decode: Decode<_> = Box::new(move |message| decode(message));
-                let parses_json = $service.parses_json;
-                let $intake = Arc::new(Intake { decode, parses_json, is_traced, shared });
-                let ahead = Arc::clone(&$intake);
-                let builder = builder.decodable(move |message| ahead.value(message).is_ok());
-                let listener = $listener;
-                #[cfg(feature = "opentelemetry")]
-                if let Some(traces) = $service.traces {
-                    return builder.start(listener.traced(traces));
-                }
-                builder.start(listener)
-            },
-        )
-    }};
 }
 
 /// The ways to run a service. Each method takes a state that all calls share, and returns a
@@ -282,20 +234,10 @@ impl<T: Send + 'static> Service<T> {
         H: Fn(T, Call<S>) -> F + Send + Sync + 'static,
         F: Future<Output: Reply<Outcome>> + Send + 'static,
     {
-        launch!(self, state, Futures, |intake, replies| listen::async_each(
-            move |message, context| {
-                let span = intake.span(&message, &context, 1);
-                let arguments = span.in_scope(|| intake.message(message, context));
-                let future = span.in_scope(|| arguments.map(|(value, call)| handler(value, call)));
-                let handle = async move {
-                    match future {
-                        Ok(future) => replies.message(future.await),
-                        Err(outcome) => Ok(outcome),
-                    }
-                };
-                handle.instrument(span)
-            }
-        ))
+        self.launch(state, Concurrency::Futures, |builder, wiring, intake| {
+            let run = move |message, context| intake.run(&handler, message, context);
+            start!(builder, wiring, listen::async_each(run))
+        })
     }
 
     /// Calls a blocking handler for each message, on `shards` threads. A timeout cancels the call
@@ -306,14 +248,12 @@ impl<T: Send + 'static> Service<T> {
         H: Fn(T, Call<S>) -> R + Send + Sync + 'static,
         R: Reply<Outcome>,
     {
-        launch!(self, state, Threads, |intake, replies| listen::each(move |message, context| {
-            let context = AsyncContext::from(&*context);
-            let _span = intake.span(message, &context, 1).entered();
-            match intake.message(message.clone(), context) {
-                Ok((value, call)) => replies.message(handler(value, call)),
-                Err(outcome) => Ok(outcome),
-            }
-        }))
+        self.launch(state, Concurrency::Threads, |builder, wiring, intake| {
+            let listener = listen::each(move |message, context| {
+                intake.run_blocking(&handler, message.clone(), AsyncContext::from(&*context))
+            });
+            start!(builder, wiring, listener)
+        })
     }
 
     /// Calls an async handler with up to `batch_max` messages, which are in order for each key.
@@ -324,20 +264,10 @@ impl<T: Send + 'static> Service<T> {
         H: Fn(Vec<T>, BatchCall<S>) -> F + Send + Sync + 'static,
         F: Future<Output: Reply<BatchOutcome>> + Send + 'static,
     {
-        launch!(self, state, Futures, |intake, replies| listen::async_batches(move |batch| {
-            let span = intake.span(&batch[0], batch.context(0), batch.len());
-            let (arguments, withheld) = span.in_scope(|| intake.batch(&batch));
-            let size = arguments.as_ref().map_or(0, |(values, _)| values.len());
-            let future = span.in_scope(|| arguments.map(|(values, call)| handler(values, call)));
-            let handle = async move {
-                let handled = match future {
-                    Some(future) => Some(replies.batch(future.await, size)),
-                    None => None,
-                };
-                withheld.finish_batch(handled)
-            };
-            handle.instrument(span)
-        }))
+        self.launch(state, Concurrency::Futures, |builder, wiring, intake| {
+            let listener = listen::async_batches(move |batch| intake.run_batch(&handler, &batch));
+            start!(builder, wiring, listener)
+        })
     }
 
     /// Like [`run_batches`](Self::run_batches), with a blocking handler.
@@ -347,16 +277,32 @@ impl<T: Send + 'static> Service<T> {
         H: Fn(Vec<T>, BatchCall<S>) -> R + Send + Sync + 'static,
         R: Reply<BatchOutcome>,
     {
-        launch!(self, state, Threads, |intake, replies| listen::batches(move |batch| {
-            let batch = AsyncBatch::from(batch);
-            let _span = intake.span(&batch[0], batch.context(0), batch.len()).entered();
-            let (arguments, withheld) = intake.batch(&batch);
-            let handled = arguments.map(|(values, call)| {
-                let size = values.len();
-                replies.batch(handler(values, call), size)
+        self.launch(state, Concurrency::Threads, |builder, wiring, intake| {
+            let listener = listen::batches(move |batch| {
+                intake.run_blocking_batch(&handler, &AsyncBatch::from(batch))
             });
-            withheld.finish_batch(handled)
-        }))
+            start!(builder, wiring, listener)
+        })
+    }
+
+    /// Creates the `Launch`. `start` builds the engine's listener, and starts the consumer.
+    fn launch<S: Send + Sync + 'static>(
+        self,
+        state: S,
+        concurrency: Concurrency,
+        start: impl FnOnce(Builder, &Wiring, Intake<T, S>) -> Started + Send + 'static,
+    ) -> Launch {
+        let Self { parts, decode, parses_json } = self;
+        // The check has no listener, so it calls the decoder directly.
+        let decode = Arc::new(decode);
+        let for_check = Arc::clone(&decode);
+        let verify: Verify = Arc::new(move |message: &Message| for_check(message).map(drop));
+        Launch::new(parts, (concurrency, verify), move |builder, wiring| {
+            let decode: Decode<T> = Box::new(move |message| decode(message));
+            // Without routes, all topics have the same keys.
+            let intake = wiring.intake("", Arc::new(state), decode, parses_json);
+            start(builder, &wiring, intake)
+        })
     }
 }
 

@@ -139,6 +139,19 @@ impl Settings {
         self.get(name)
     }
 
+    /// Renames the entries of a top-level table, and merges those that get the same name.
+    pub(crate) fn rename_entries(&mut self, table: &str, rename: impl Fn(&str) -> String) {
+        let Some(node) = self.root.remove(&[table]) else { return };
+        let mut node = node.expanded().unwrap_or(node);
+        if let node::Content::Table(entries) = &mut node.content {
+            for (name, entry) in std::mem::take(entries) {
+                let entry = entry.expanded().unwrap_or(entry);
+                entries.entry(rename(&name)).or_default().merge(entry);
+            }
+        }
+        self.root.merge(node.with(node::Content::Table([(table.to_owned(), node.clone())].into())));
+    }
+
     /// Whether this top-level setting, or a part of it, was taken.
     fn is_claimed(&self, name: &str) -> bool {
         self.taken.iter().any(|taken| path(taken)[0] == name)

@@ -12,12 +12,14 @@ use crate::check::Finding;
 use crate::memory::Budgets;
 use crate::{Error, Settings};
 pub(crate) use forward::forward_source;
+pub(crate) use letters::LetterTopics;
 pub(crate) use observed::Observed;
 
 mod excluding;
 mod forward;
 #[cfg(feature = "kafka")]
 mod kafka;
+mod letters;
 mod log;
 mod observed;
 #[cfg(feature = "rocketmq")]
@@ -47,7 +49,7 @@ type Opened = (Box<dyn Source>, Option<Sink>);
 pub(crate) trait Broker: Send + Sync {
     fn name(&self) -> SourceName;
 
-    /// Opens the group's source, and the sink of `dead_letter_topic`.
+    /// Opens the group's source, and the sink of the dead-letter topics.
     fn open(&self, settings: &Settings) -> Result<Opened, Error>;
 
     /// Replaces the subscription's patterns with the topics that currently match them. The findings
@@ -115,7 +117,7 @@ impl fmt::Display for SourceName {
 pub(crate) struct Subscription {
     pub(crate) topics: Vec<String>,
     pub(crate) group: Option<String>,
-    pub(crate) dead_letter_topic: Option<String>,
+    pub(crate) letters: LetterTopics,
     pub(crate) state_topic: Option<String>,
     pub(crate) budgets: Budgets,
     /// The forwarder's reply topic, which patterns must not match.
@@ -140,13 +142,11 @@ pub(crate) struct Handover {
 impl Subscription {
     pub(crate) fn read(settings: &mut Settings) -> Result<Self, Error> {
         let topics: Vec<String> = settings.take("topic")?.unwrap_or_default();
-        let dead_letter_topic = settings.take("dead_letter_topic")?;
-        if dead_letter_topic.as_ref().is_some_and(|topic| topics.contains(topic)) {
-            return Err(settings.invalid("dead_letter_topic", "must not be a consumed topic"));
-        }
+        let letters = LetterTopics::read(settings)?;
+        letters.check_unread(&topics, settings)?;
         let (group, reply_topic) =
             (settings.take("group")?, settings.get("reply_topic").ok().flatten());
-        Ok(Self { topics, group, dead_letter_topic, reply_topic, ..Self::default() })
+        Ok(Self { topics, group, letters, reply_topic, ..Self::default() })
     }
 
     /// Wraps the source so that a topic pattern cannot consume the topics that the service writes
@@ -161,8 +161,11 @@ impl Subscription {
     /// Returns the topics that are excluded from pattern matches because the service writes to
     /// them.
     fn excluded(&self) -> impl Iterator<Item = &String> {
-        let own = [&self.dead_letter_topic, &self.state_topic, &self.reply_topic];
-        own.into_iter().flatten().filter(|topic| !self.topics.contains(topic))
+        let letters = self.letters.all().into_iter().map(|topic| &topic.name);
+        letters
+            .chain(&self.state_topic)
+            .chain(&self.reply_topic)
+            .filter(|topic| !self.topics.contains(topic))
     }
 
     fn group(&self, settings: &Settings) -> Result<String, Error> {

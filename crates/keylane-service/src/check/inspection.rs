@@ -18,8 +18,9 @@ use parking_lot::Mutex;
 use super::reader::Reader;
 use super::rehearsal::Rehearsal;
 use super::{Finding, Verify, start, threads};
-use crate::keys::KeyWatch;
+use crate::keys::Watches;
 use crate::launch::EnginePlan;
+use crate::route::RoutePlans;
 use crate::source::{Broker, Subscription};
 use crate::state::plan::StatePlan;
 
@@ -40,7 +41,8 @@ pub(super) struct Inspection {
     /// The subscribed topics, set once the subscription's patterns are expanded.
     topics: Arc<OnceLock<Vec<String>>>,
     start_from: StartFrom,
-    watch: Arc<KeyWatch>,
+    routes: RoutePlans,
+    watches: Arc<Watches>,
     verify: Verify,
     /// The predicate of `newest_per_key`, or `None` if that setting is off.
     is_state: Option<Arc<crate::launch::IsState>>,
@@ -48,7 +50,7 @@ pub(super) struct Inspection {
     /// Whether the forwarder would post payloads undecoded only because `payload_format` is not
     /// set.
     is_raw_by_default: bool,
-    /// The source's default order, unless a setting selects the routing key.
+    /// The source's default order. It applies unless a setting selects the routing key.
     default_order: Option<Arc<dyn DefaultOrder>>,
     concurrency: usize,
     start: Instant,
@@ -76,22 +78,22 @@ impl Inspection {
         rehearsal: Option<Arc<dyn Rehearsal>>,
         start: Instant,
     ) -> Self {
-        let EnginePlan { settings, state, subscription, watch, workers, is_state, .. } = plan;
+        let EnginePlan {
+            settings, state, subscription, routes, watches, workers, is_state, ..
+        } = plan;
         Self {
             is_raw_by_default: rehearsal.is_some()
-                && watch.keys().routing.registry.is_none()
+                && watches.common().keys().routing.registry.is_none()
                 && settings.layer("payload_format").is_none(),
             start_from: settings.get("start_from").ok().flatten().unwrap_or_default(),
             concurrency: settings.get("concurrency_limit").ok().flatten().unwrap_or(workers),
-            default_order: match watch.keys().routing.key {
-                None => broker.default_order(),
-                Some(_) => None,
-            },
+            default_order: broker.default_order(),
             topics: Arc::default(),
             state: Mutex::new(state),
             broker,
             subscription,
-            watch,
+            routes,
+            watches,
             verify,
             is_state,
             rehearsal,
@@ -196,11 +198,12 @@ impl Inspection {
                 }
             });
         }
-        if let Some(topic) = &self.subscription.dead_letter_topic
-            && let Some(mut client) = self.kafka_client()
-            && client.queue_ids(topic).is_ok()
-        {
-            findings.extend(start::dead_letters(&mut *client, topic));
+        for topic in self.subscription.letters.all() {
+            if let Some(mut client) = self.kafka_client()
+                && client.queue_ids(&topic.name).is_ok()
+            {
+                findings.extend(start::dead_letters(&mut *client, &topic.name));
+            }
         }
         findings
     }

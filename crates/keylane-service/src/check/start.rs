@@ -134,30 +134,29 @@ impl StartReport {
             return Ok(report);
         };
         let subscription = plan.subscription.clone();
-        let watch = Arc::clone(&plan.watch);
+        let watches = Arc::clone(&plan.watches);
         let (sender, verdict) = mpsc::channel();
         let look_up = move || {
             let Ok(mut client) = broker.client() else { return };
-            if let Some(topic) = &subscription.dead_letter_topic
-                && is_compacted(&mut *client, topic)
-            {
-                _ = sender.send(());
+            let mut letters = subscription.letters.all().into_iter();
+            if let Some(topic) = letters.find(|topic| is_compacted(&mut *client, &topic.name)) {
+                _ = sender.send(topic.clone());
                 return;
             }
             drop(sender);
             let (topics, _) = broker.expand(&subscription, Instant::now() + LISTING_TIMEOUT);
             for topic in topics.into_iter().filter(|topic| is_compacted(&mut *client, topic)) {
-                watch.set_compacted(topic);
+                watches.of_topic(&topic).set_compacted(topic);
             }
         };
         let thread = std::thread::Builder::new().name("keylane-topics".into()).spawn(look_up);
         let thread = thread.map_err(|error| Error::start("look up the cleanup policies", error))?;
         report.lookup = Some(thread);
-        if let Some(topic) = &plan.subscription.dead_letter_topic
-            && verdict.recv_timeout(POLICY_TIMEOUT).is_ok()
+        if !plan.subscription.letters.is_empty()
+            && let Ok(topic) = verdict.recv_timeout(POLICY_TIMEOUT)
         {
-            let problem = format!("{}; {FIX_FOR_COMPACTION}", loses_letters(topic));
-            return Err(plan.settings.invalid("dead_letter_topic", problem));
+            let problem = format!("{}; {FIX_FOR_COMPACTION}", loses_letters(&topic.name));
+            return Err(plan.settings.invalid(&topic.setting, problem));
         }
         Ok(report)
     }

@@ -76,7 +76,8 @@ pub(super) fn list(node: &Node, search: &Search) -> Result<Vec<BlockedKey>, Refu
 /// Returns whether messages with `key` would wait behind the blocked key.
 fn blocks(node: &Node, blocked: &keylane::BlockedKey, key: &[u8]) -> bool {
     let Some(own) = blocked.key.bytes() else { return false };
-    let Some(watch) = &node.member.watch else { return own == key };
+    let Some(watches) = &node.member.watches else { return own == key };
+    let watch = watches.of_topic(blocked.queue.topic());
     let identity = |key| watch.keys().routing.identity_of_shown(blocked.queue, key);
     identity(own) == identity(key)
 }

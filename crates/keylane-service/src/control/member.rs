@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::fetches::Fetches;
 use super::group::Group;
-use crate::keys::KeyWatch;
+use super::routes::RouteCounts;
+use crate::keys::{KeyWatch, Watches};
 use crate::protocol::{Identity, SourceName};
 use crate::source::{Broker, Subscription};
 use crate::state::gate::Gate;
@@ -21,7 +22,8 @@ pub(crate) struct Member {
     pub(crate) has_sink: Option<bool>,
     /// The broker, or `None` if the program provides its own source or started the consumer itself.
     pub(crate) broker: Option<Arc<dyn Broker>>,
-    pub(crate) watch: Option<Arc<KeyWatch>>,
+    pub(crate) watches: Option<Arc<Watches>>,
+    pub(crate) routes: RouteCounts,
     pub(crate) gate: Option<Arc<Gate>>,
     pub(crate) fetches: Option<Arc<Fetches>>,
     /// Finds the partitions that no member owns.
@@ -70,7 +72,11 @@ impl Member {
 
     /// Returns the number of messages without the key field or header.
     pub(super) fn keys_missing(&self) -> u64 {
-        self.watch.as_ref().map_or(0, |watch| watch.missing())
+        self.key_watches().map(KeyWatch::missing).sum()
+    }
+
+    pub(super) fn key_watches(&self) -> impl Iterator<Item = &KeyWatch> {
+        self.watches.iter().flat_map(|watches| watches.in_use())
     }
 
     pub(super) fn filtered(&self) -> u64 {

@@ -87,11 +87,13 @@ pub(crate) fn render(node: &Node) -> Option<String> {
 }
 
 fn key_problems(node: &Node) -> usize {
-    let Some(watch) = &node.member.watch else { return 0 };
+    if node.member.watches.is_none() {
+        return 0;
+    }
     let kinds = node.consumer.health().problems.into_iter().map(|problem| problem.kind);
     let of_engine =
         kinds.filter(|it| matches!(it, ProblemKind::KeyMissing | ProblemKind::KeysNeverRepeat));
-    watch.problems().len() + of_engine.count()
+    node.member.key_watches().map(|watch| watch.problems().len()).sum::<usize>() + of_engine.count()
 }
 
 fn record(node: &Node, is_file_invalid: bool, labels: Vec<Label>) {
@@ -116,6 +118,7 @@ fn record(node: &Node, is_file_invalid: bool, labels: Vec<Label>) {
     let missing = "keylane_keys_missing_total";
     describe_counter!(missing, "Messages without the key field or header.");
     counter!(missing, labels.clone()).absolute(node.member.keys_missing());
+    node.member.routes.record(&node.consumer, &labels);
 
     let Some(link) = node.member.group.as_ref().map(|group| group.link()) else { return };
     set(

@@ -39,7 +39,7 @@ pub(super) fn of_service(node: &Node) -> Vec<Problem> {
         what: format!("the previous rules and limits stay in force: {error}"),
     }));
     all.extend(node.member.group.iter().flat_map(|group| group.problems()));
-    all.extend(node.member.watch.iter().flat_map(|watch| watch.problems()));
+    all.extend(node.member.key_watches().flat_map(|watch| watch.problems()));
     let selectors = node.member.reports.selectors.iter().flat_map(|problems| problems());
     all.extend(selectors.map(|what| Problem { kind: "selector", what }));
     let filters = node.member.reports.unused_filters.iter().flat_map(|problems| problems());

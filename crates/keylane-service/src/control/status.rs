@@ -111,6 +111,7 @@ pub(crate) fn snapshot(node: &Node) -> MemberStatus {
         hot_keys: metrics.hot_keys.iter().map(hot_key).collect(),
         tenants: tenants.iter().take(TENANTS_MAX).map(tenant).collect(),
         tenants_total: tenants.len() as u64,
+        routes: node.member.routes.status(&node.consumer, &tenants),
         partitions: metrics.queues.iter().map(partition).collect(),
         blocked_by: blocked::causes(node, &tenants),
         controls: rules(node),

@@ -85,7 +85,14 @@ impl KeyWatch {
 
     /// Finds the key field or header, and counts a message that lacks it.
     pub(crate) fn route(&self, message: &Message) -> Option<Bytes> {
+        // With `route_threads`, the engine also asks about routes that have no such key.
+        self.keys.routing.key.as_ref()?;
         key_of(&self.keys.routing, message, |found| self.count_missing(message, found))
+    }
+
+    pub(crate) fn may_find_barriers(&self) -> bool {
+        let keys = &self.keys;
+        keys.barrier.is_some() || keys.requires_key() || keys.routing.places_tombstones()
     }
 
     /// Returns whether the message is a barrier. That includes a message or tombstone whose entity
@@ -111,7 +118,7 @@ impl KeyWatch {
     }
 
     /// Returns whether the message is malformed, and so will not reach the handler.
-    fn is_malformed(&self, message: &Message) -> bool {
+    pub(crate) fn is_malformed(&self, message: &Message) -> bool {
         self.decoder.get().is_some_and(|verify| verify(message).is_err())
             || self.keys.routing.check(message).is_err()
     }

@@ -7,11 +7,13 @@ use std::time::Duration;
 use keylane::source::Source;
 
 use super::{Builder, Concurrency, Customize, IsState, Parts};
+use crate::control::routes::RouteCounts;
 use crate::error::explain;
-use crate::keys::{KeySettings, KeyWatch};
+use crate::keys::{KeySettings, KeyWatch, Watches};
 use crate::listeners::Listeners;
 use crate::memory::Budgets;
 use crate::options::EngineOptions;
+use crate::route::RoutePlans;
 use crate::rules::{Controls, Limits};
 use crate::service::hooks::{Amend, amended};
 use crate::settings::Time;
@@ -21,8 +23,8 @@ use crate::{Error, Settings};
 
 /// The engine's defaults.
 const STOP_TIMEOUT: Duration = Duration::from_secs(25);
-const OPEN_MAX: usize = 1_000;
-const SHARDS: usize = 16;
+pub(crate) const OPEN_MAX: usize = 1_000;
+pub(crate) const SHARDS: usize = 16;
 
 /// Whether the source is supplied by the program or built from the settings.
 pub(crate) enum Origin {
@@ -60,7 +62,9 @@ pub(crate) struct EnginePlan {
     pub(crate) settings: Settings,
     pub(crate) subscription: Subscription,
     pub(crate) has_sink: bool,
-    pub(crate) watch: Arc<KeyWatch>,
+    pub(crate) routes: RoutePlans,
+    pub(crate) route_counts: RouteCounts,
+    pub(crate) watches: Arc<Watches>,
     pub(crate) controls: Controls,
     pub(crate) state: StatePlan,
     /// The value of `open_max` or `shards` in the settings. The program may override it in the
@@ -77,11 +81,20 @@ pub(crate) struct EnginePlan {
 impl Plan {
     pub(crate) fn read(parts: Parts, concurrency: Concurrency) -> Result<Self, Error> {
         let Parts {
-            mut settings, source, sink, engine: customize, barrier, schemas, clients, ..
+            mut settings,
+            source,
+            sink,
+            engine: customize,
+            barrier,
+            mut schemas,
+            clients,
+            ..
         } = parts;
+        let routes = RoutePlans::read(&parts.routes, &mut settings)?;
         let mut subscription = Subscription::read(&mut settings)?;
+        routes.add_letters(&mut subscription, sink.is_some(), &settings)?;
         subscription.budgets = Budgets::read(&mut settings)?;
-        let has_sink = sink.is_some() || subscription.dead_letter_topic.is_some();
+        let has_sink = sink.is_some() || !subscription.letters.is_empty();
         let state = StateSettings::read(&mut settings, &mut subscription)?;
         let origin = match source {
             None => Origin::Settings(subscription.broker(&mut settings)?),
@@ -91,6 +104,8 @@ impl Plan {
             }
             Some(source) => Origin::Program(source),
         };
+        // Kafka's own settings can add a pattern or partitions.
+        routes.require_routes(&subscription.topics, &settings)?;
         subscription.budgets.fit_engine(&mut settings);
         let is_rocketmq = matches!(&origin, Origin::Settings(it) if it.name().kind == "rocketmq");
         let broker = if let Origin::Settings(broker) = &origin { Some(broker) } else { None };
@@ -101,10 +116,17 @@ impl Plan {
         let delay = read_delay(&mut settings)?;
         let keeps_newest = settings.take("newest_per_key")? == Some(true);
         let is_state = keeps_newest.then(|| parts.is_state.unwrap_or_else(|| Box::new(|_| true)));
+        if routes.has_key_field() {
+            schemas.require();
+        }
         let registry = schemas.open(&mut settings)?;
         let keys = KeySettings::read(&mut settings, barrier, registry.clone())?;
-        let options = EngineOptions::read(&mut settings, has_sink, broker.is_none(), registry)?;
-        let keys = keys.with(Arc::clone(&options.routing), is_rocketmq, customize.is_some());
+        let options =
+            EngineOptions::read(&mut settings, has_sink, broker.is_none(), registry, &routes)?;
+        let watches = options.routings.map(|routing| {
+            let keys = keys.clone().with(Arc::clone(routing), is_rocketmq, customize.is_some());
+            KeyWatch::new(keys, parts.skips.clone())
+        });
         let stop_timeout = settings.duration("stop_timeout")?.unwrap_or(STOP_TIMEOUT);
         let workers = match concurrency {
             Concurrency::Futures => settings.get("open_max")?.unwrap_or(OPEN_MAX),
@@ -112,12 +134,13 @@ impl Plan {
         };
         let mut controls = Controls::new(Limits::read(&mut settings, "")?);
         rules_file.map_or(Ok(()), |path| controls.open(path))?;
-        let watch = Arc::new(KeyWatch::new(keys, parts.skips));
         let engine = EnginePlan {
             settings,
             subscription,
             has_sink,
-            watch,
+            route_counts: RouteCounts::new(&routes),
+            routes,
+            watches: Arc::new(watches),
             controls,
             state,
             workers,
@@ -149,14 +172,17 @@ impl EnginePlan {
         source: Box<dyn Source>,
         sink: Option<Sink>,
     ) -> Result<Builder, Error> {
-        let mut builder = self.options.builder(source, &self.watch);
+        let mut builder = self.options.builder(source, &self.watches);
+        builder = builder.independent_topics(self.routes.for_engine());
         if let Some(is_state) = self.is_state.clone() {
-            let watch = Arc::clone(&self.watch);
-            builder = builder.newest_per_key(move |it| is_state(it) && watch.may_be_state(it));
+            let watches = Arc::clone(&self.watches);
+            builder = builder.newest_per_key(move |message| {
+                is_state(message) && watches.of(message).may_be_state(message)
+            });
         }
         if let Some(sink) = self.sink.take().or(sink) {
             // The state topic counts letters by their reasons, which must not be the amended ones.
-            let sink = amended(sink, self.amend.take());
+            let sink = amended(self.route_counts.watch_sink(sink), self.amend.take());
             builder = builder.dead_letters(self.state.watch_sink(sink));
         }
         let mut certain_workers = self.workers;

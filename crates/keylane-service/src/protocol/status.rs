@@ -54,6 +54,9 @@ object! {
         hot_keys: Vec<HotKey>,
         tenants: Vec<Tenant>,
         tenants_total: u64,
+        /// The routes of a service that has any. The member's tenants are then those routes.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        routes: Vec<RouteStatus>,
         partitions: Vec<Partition>,
         blocked_by: Vec<Cause>,
         /// The first blocked keys. This field and the next four occur only in reports.
@@ -222,6 +225,21 @@ object! {
         age: f64,
         error: Option<String>,
         held_for: Option<f64>,
+    }
+}
+
+object! {
+    struct RouteStatus {
+        /// The route's topic.
+        route: String,
+        state: String,
+        waiting: u64,
+        running: u64,
+        age: Option<f64>,
+        error: Option<String>,
+        succeeded: u64,
+        failed: u64,
+        dead_lettered: u64,
     }
 }
 

@@ -36,6 +36,11 @@ impl Schemas {
         self.decoder.get_or_insert_default().clone()
     }
 
+    /// Records that the service parses payloads, whatever its decoders are.
+    pub(crate) fn require(&mut self) {
+        self.decoder.get_or_insert_default();
+    }
+
     /// Returns the registry that the program provided, or else opens the configured one if the
     /// service parses payloads. A service that only passes bytes on therefore does not depend on
     /// the registry named in `client.properties`.

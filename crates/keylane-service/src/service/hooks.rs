@@ -7,7 +7,7 @@ use keylane::{Ack, DeadLetter, DeadLetterSink, Message};
 use super::Service;
 use crate::source::Sink;
 
-pub(crate) type Skips = Box<dyn Fn(&Message) -> bool + Send + Sync>;
+pub(crate) type Skips = Arc<dyn Fn(&Message) -> bool + Send + Sync>;
 pub(crate) type Amend = Box<dyn Fn(&mut DeadLetter) + Send>;
 
 impl<T> Service<T> {
@@ -43,7 +43,7 @@ impl<T> Service<T> {
     /// Identifies the messages that the handler will skip, and which therefore need no key.
     #[doc(hidden)]
     pub fn skips(mut self, skips: impl Fn(&Message) -> bool + Send + Sync + 'static) -> Self {
-        self.parts.skips = Some(Box::new(skips));
+        self.parts.skips = Some(Arc::new(skips));
         self
     }
 

@@ -10,7 +10,7 @@ use keylane::kafka::{
 use keylane::source::TopicClient;
 use keylane::{BoxError, Position, QueueId, SeekTo};
 
-use super::{Broker, Opened, Properties, Sink, SourceName, Subscription};
+use super::{Broker, LetterTopics, Opened, Properties, Sink, SourceName, Subscription};
 use crate::check::Finding;
 use crate::settings::Time;
 use crate::{Error, Settings};
@@ -64,7 +64,7 @@ enum Reading {
 pub(super) struct Kafka {
     servers: String,
     group: String,
-    dead_letter_topic: Option<String>,
+    letter_topics: LetterTopics,
     reading: Reading,
     /// The consumer's builder. It has no topics or outputs yet, so it can also create readers
     /// outside the group.
@@ -134,14 +134,12 @@ impl Table {
             let invalid =
                 || settings.invalid("kafka.assign", format!("{name:?} is not topic/partition"));
             let (topic, index) = parts.ok_or_else(invalid)?;
-            if subscription.dead_letter_topic.as_deref() == Some(topic) {
-                return Err(settings.invalid("dead_letter_topic", "must not be a consumed topic"));
-            }
             if !subscription.topics.iter().any(|known| known == topic) {
                 subscription.topics.push(topic.to_owned());
             }
             partitions.push((topic.to_owned(), index));
         }
+        subscription.letters.check_unread(&subscription.topics, settings)?;
         Ok(Reading::Assign(partitions))
     }
 
@@ -214,7 +212,7 @@ impl Kafka {
         Ok(Self {
             servers,
             group,
-            dead_letter_topic: subscription.dead_letter_topic.clone(),
+            letter_topics: subscription.letters.clone(),
             reading,
             consumer,
             producer,
@@ -255,8 +253,7 @@ impl Broker for Kafka {
 
     fn open(&self, settings: &Settings) -> Result<Opened, Error> {
         let invalid = |error| explain(&error, settings);
-        let sink = self.dead_letter_topic.as_deref().map(|topic| self.sink(topic));
-        let sink = sink.transpose().map_err(invalid)?;
+        let sink = self.letter_topics.open(|topic| self.sink(topic)).map_err(invalid)?;
         let mut source = self.member();
         if let Some(id) = &self.transactional_id {
             source = source.outputs(self.producer.clone(), id);

@@ -5,10 +5,10 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Instant;
 
 use keylane::log::{Fsync, Log, LogDeadLetters, Options, Retention};
-use keylane::source::{SourceEvent, TopicClient};
+use keylane::source::{Source, SourceEvent, TopicClient};
 use keylane::{BoxError, Position, QueueId};
 
-use super::{Broker, Observed, Opened, Sink, SourceName, Subscription};
+use super::{Broker, LetterTopics, Observed, Opened, Sink, SourceName, Subscription};
 use crate::check::Finding;
 use crate::settings::Time;
 use crate::{Error, Settings};
@@ -65,9 +65,9 @@ pub(super) struct Embedded {
     options: Options,
     is_existing_only: bool,
     partitions: u32,
-    topic: String,
+    topics: Vec<String>,
     group: String,
-    dead_letter_topic: Option<String>,
+    letters: LetterTopics,
     /// The open log. The reference is weak so that the folder is unlocked as soon as the consumer
     /// drops its source.
     opened: OnceLock<Weak<Log>>,
@@ -81,17 +81,14 @@ impl Embedded {
         subscription.require_topic(settings)?;
         let table: Table = settings.take("log")?.unwrap_or_default();
         let group = subscription.group(settings)?;
-        let [topic] = &subscription.topics[..] else {
-            return Err(settings.invalid("topic", "the embedded log reads one topic per consumer"));
-        };
         Ok(Self {
             options: table.options(settings)?,
             folder: table.folder.unwrap_or_else(|| "keylane-data".into()),
             is_existing_only: table.existing_only,
             partitions: table.partitions.unwrap_or(4),
-            topic: topic.clone(),
+            topics: subscription.topics.clone(),
             group,
-            dead_letter_topic: subscription.dead_letter_topic.clone(),
+            letters: subscription.letters.clone(),
             opened: OnceLock::new(),
         })
     }
@@ -102,16 +99,40 @@ impl Embedded {
             Err(error) if error.is_already_exists() => Ok(()),
             created => created,
         };
-        create(&self.topic, self.partitions)?;
-        let mut sink = None;
-        if let Some(topic) = &self.dead_letter_topic {
-            create(topic, 1)?;
-            sink = Some(Sink(Box::new(LogDeadLetters::new(log.producer(topic)?))));
+        for topic in &self.topics {
+            create(topic, self.partitions)?;
         }
-        let source = Box::new(log.source(&self.topic, &self.group)?);
+        let sink = self.letters.open(|topic| {
+            create(topic, 1)?;
+            log.producer(topic).map(|producer| Sink(Box::new(LogDeadLetters::new(producer))))
+        })?;
+        let source: Box<dyn Source> = match &self.topics[..] {
+            [topic] => Box::new(log.source(topic, &self.group)?),
+            topics => Box::new(log.topics_source(topics, &self.group)?),
+        };
         self.opened.get_or_init(|| Arc::downgrade(&log));
         let keep_open = move |_: &SourceEvent| _ = &log;
         Ok((Box::new(Observed::new(source, keep_open)), sink))
+    }
+
+    /// Returns why the topic cannot be sampled, if it cannot.
+    fn probe_topic(&self, topic: &str) -> Option<Finding> {
+        let fix = "to read a broker, set kafka.servers or rocketmq.servers; otherwise correct \
+                   log.folder and topic, or fill the log with `keylane log append`";
+        let created =
+            |what| Finding::warning("topic", format!("{what}; it would be created empty"), fix);
+        let finding = match self.inspect().map(|log| log.topic(topic)) {
+            Ok(Ok(_)) => return None,
+            Ok(Err(error)) => created(error.to_string()),
+            Err(error) if error.is_not_found() && !self.is_existing_only => {
+                created(format!("the {} does not exist", self.name()))
+            }
+            Err(error) => {
+                let fix = "stop the process that has the log open, or correct log.folder";
+                Finding::fault("source", error, fix)
+            }
+        };
+        Some(finding.blocking(topic))
     }
 
     /// Opens the log without creating, repairing or migrating it.
@@ -130,23 +151,13 @@ impl Broker for Embedded {
         self.open_log().map_err(|error| Error::start(operation(), error))
     }
 
-    fn probe(&self, _topics: &[String], _deadline: Instant) -> Vec<Finding> {
-        let fix = "to read a broker, set kafka.servers or rocketmq.servers; otherwise correct \
-                   log.folder and topic, or fill the log with `keylane log append`";
-        let created =
-            |what| Finding::warning("topic", format!("{what}; it would be created empty"), fix);
-        let finding = match self.inspect().map(|log| log.topic(&self.topic)) {
-            Ok(Ok(_)) => Finding::passed("source", format!("{} can be opened", self.name())),
-            Ok(Err(error)) => created(error.to_string()).blocking(&self.topic),
-            Err(error) if error.is_not_found() && !self.is_existing_only => {
-                created(format!("the {} does not exist", self.name())).blocking(&self.topic)
-            }
-            Err(error) => {
-                let fix = "stop the process that has the log open, or correct log.folder";
-                Finding::fault("source", error, fix).blocking(&self.topic)
-            }
-        };
-        vec![finding]
+    fn probe(&self, topics: &[String], _deadline: Instant) -> Vec<Finding> {
+        let mut findings: Vec<_> =
+            topics.iter().filter_map(|topic| self.probe_topic(topic)).collect();
+        if findings.is_empty() {
+            findings.push(Finding::passed("source", format!("{} can be opened", self.name())));
+        }
+        findings
     }
 
     fn client(&self) -> Result<Box<dyn TopicClient>, BoxError> {

@@ -10,7 +10,7 @@ use keylane::rocketmq::{
 use keylane::source::{DefaultOrder, Source, TopicClient};
 use keylane::{BoxError, Position, QueueId};
 
-use super::{Broker, ClientFactory, Opened, Sink, SourceName, Subscription};
+use super::{Broker, ClientFactory, LetterTopics, Opened, Sink, SourceName, Subscription};
 use crate::check::Finding;
 use crate::{Error, Settings};
 use table::Table;
@@ -24,7 +24,7 @@ pub(super) struct RocketMq {
     access: Access,
     config: Config,
     has_filter: bool,
-    letters: Option<Letters>,
+    letters: LetterTopics,
     topics: Topics,
 }
 
@@ -36,11 +36,9 @@ struct Topics {
     state_topic: Option<String>,
 }
 
-/// Where dead letters go.
-enum Letters {
-    /// The topic `%DLQ%<group>`, which the broker creates.
-    OfGroup,
-    Topic(String),
+/// Returns whether this is the topic `%DLQ%<group>`, which the broker creates.
+fn is_dead_letter_topic_of(group: &str, topic: &str) -> bool {
+    topic.strip_prefix("%DLQ%") == Some(group)
 }
 
 impl RocketMq {
@@ -51,18 +49,13 @@ impl RocketMq {
         subscription.require_topic(settings)?;
         let mut table: Table = settings.take("rocketmq")?.unwrap_or_default();
         let group = subscription.group(settings)?;
-        let letters = match &subscription.dead_letter_topic {
-            None => None,
-            Some(topic) if topic.strip_prefix("%DLQ%") == Some(&group) => Some(Letters::OfGroup),
-            Some(topic) if topic.starts_with('%') => {
+        let letters = subscription.letters.clone();
+        for topic in letters.all() {
+            if topic.name.starts_with('%') && !is_dead_letter_topic_of(&group, &topic.name) {
                 let problem = format!("must be %DLQ%{group} or an ordinary topic");
-                return Err(settings.invalid("dead_letter_topic", problem));
+                return Err(settings.invalid(&topic.setting, problem));
             }
-            Some(topic) if subscription.topics.contains(topic) => {
-                return Err(settings.invalid("dead_letter_topic", "must not be a consumed topic"));
-            }
-            Some(topic) => Some(Letters::Topic(topic.clone())),
-        };
+        }
         let access = table.access(settings)?;
         let config = Config::new(&table.servers, &group).access(access.clone());
         let mut config = table.subscribe(config, &subscription.topics, settings)?;
@@ -142,12 +135,15 @@ impl Broker for RocketMq {
 
     fn open(&self, settings: &Settings) -> Result<Opened, Error> {
         let invalid = |error| settings.invalid("rocketmq", error);
-        let (servers, access) = (&self.servers, self.access.clone());
-        let letters = self.letters.as_ref().map(|letters| match letters {
-            Letters::OfGroup => RocketMqDeadLetters::with_access(servers, &self.group, access),
-            Letters::Topic(topic) => RocketMqDeadLetters::to_topic(servers, topic, access),
+        let sink = self.letters.open(|topic| {
+            let access = self.access.clone();
+            let letters = match is_dead_letter_topic_of(&self.group, topic) {
+                true => RocketMqDeadLetters::with_access(&self.servers, &self.group, access),
+                false => RocketMqDeadLetters::to_topic(&self.servers, topic, access),
+            };
+            letters.map(|letters| Sink(Box::new(letters)))
         });
-        let sink = letters.transpose().map_err(invalid)?.map(|letters| Sink(Box::new(letters)));
+        let sink = sink.map_err(invalid)?;
         Ok((Box::new(RocketMqSource::new(self.config.clone()).map_err(invalid)?), sink))
     }
 
@@ -163,12 +159,18 @@ impl Broker for RocketMq {
         };
         let topics = topics.iter().take_while(|_| Instant::now() < deadline);
         let mut findings: Vec<_> = topics.map(|topic| self.probe_topic(&client, topic)).collect();
-        if let Some(Letters::Topic(topic)) = &self.letters
-            && Instant::now() < deadline
-            && let Err(error) = client.route(topic)
-            && error.code().is_some()
-        {
-            findings.push(Finding::fault("dead_letters", error, "create the dead-letter topic"));
+        for topic in self.letters.all() {
+            if !is_dead_letter_topic_of(&self.group, &topic.name)
+                && Instant::now() < deadline
+                && let Err(error) = client.route(&topic.name)
+                && error.code().is_some()
+            {
+                findings.push(Finding::fault(
+                    "dead_letters",
+                    error,
+                    "create the dead-letter topic",
+                ));
+            }
         }
         findings
     }

@@ -114,7 +114,8 @@ impl StatePlan {
             (system == "rocketmq").then(|| subscription.handover.off.unwrap_or("state_topic"));
         let Some(state) = state else { return Ok(Self { survey, topic: None, metadata_setting }) };
         let invalid = |problem| settings.invalid("state_topic", problem);
-        if consumed.iter().chain(&subscription.dead_letter_topic).any(|it| *it == state.topic) {
+        let letters = subscription.letters.all().into_iter().map(|topic| &topic.name);
+        if consumed.iter().chain(letters).any(|topic| *topic == state.topic) {
             return Err(invalid("must be neither a consumed topic nor the dead-letter topic"));
         }
         let clients = clients.ok_or_else(|| match broker {

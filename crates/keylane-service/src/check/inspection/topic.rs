@@ -87,15 +87,12 @@ impl Inspection {
     fn plan<'a>(&'a self, topic: &'a str, ranges: &Ranges, limit: u64) -> Sampled<'a> {
         let newest = reader::newest(ranges, limit);
         let pairs = ranges.iter().zip(&newest);
+        let keys = self.watches.of_topic(topic).keys();
+        let order = if keys.routing.key.is_none() { self.default_order.as_deref() } else { None };
         Sampled {
             older: pairs.map(|(all, tail)| (all.0, all.1.start..tail.1.start)).collect(),
             newest,
-            tally: Tally::new(
-                topic,
-                self.watch.keys(),
-                self.default_order.as_deref(),
-                &self.verify,
-            ),
+            tally: Tally::new(topic, keys, order, &self.verify),
             fates: Fates::default(),
             states: States::default(),
             partitions: HashMap::new(),
@@ -168,7 +165,8 @@ impl Inspection {
             findings.push(Finding::warning("schema_registry", what, fix));
         }
         if messages == 0 || !tally.is_empty() {
-            findings.extend(tally.findings(self.concurrency));
+            let of_route = self.routes.get(topic).map_or(usize::MAX, |route| route.workers());
+            findings.extend(tally.findings(self.concurrency.min(of_route)));
         }
         if self.broker.has_filter() {
             let why = "the sample includes messages that the filter excludes";
@@ -187,10 +185,9 @@ impl Inspection {
         sampled.messages += 1;
         sampled.with_schema += usize::from(crate::schema::is_named_by(message));
         if let Some(is_state) = &self.is_state {
-            sampled.states.add(self.watch.keys(), message, || {
-                is_state(message)
-                    && (self.verify)(message).is_ok()
-                    && self.watch.may_be_state(message)
+            let watch = self.watches.of(message);
+            sampled.states.add(watch.keys(), message, || {
+                is_state(message) && (self.verify)(message).is_ok() && watch.may_be_state(message)
             });
         }
         let fate = self.rehearse(message);
@@ -202,7 +199,8 @@ impl Inspection {
     }
 
     fn rehearse(&self, message: &Message) -> Option<Fate> {
-        let (rehearsal, routing) = (self.rehearsal.as_ref()?, &self.watch.keys().routing);
+        let rehearsal = self.rehearsal.as_ref()?;
+        let routing = &self.watches.of(message).keys().routing;
         if routing.check(message).is_err() || (self.verify)(message).is_err() {
             return Some(Fate::Rejected("it is malformed".to_owned()));
         }
@@ -220,7 +218,7 @@ impl Inspection {
         // Look for evidence that the key is badly chosen. Without it, keys that never repeat may
         // just belong to entities that have had one message each so far.
         let is_suspect = tally.own_keys_repeat();
-        if self.watch.keys().is_own_key()
+        if self.watches.of_topic(topic).keys().is_own_key()
             && self.kafka_client().is_some_and(|mut it| start::is_compacted(&mut *it, topic))
         {
             return Rarity::Compacted;
@@ -239,7 +237,8 @@ impl Inspection {
     }
 
     fn fetch_schemas(&self, message: &Message) -> Result<(), BoxError> {
-        self.watch.keys().routing.registry.as_ref().map_or(Ok(()), |it| it.fetch(message))
+        let registry = &self.watches.common().keys().routing.registry;
+        registry.as_ref().map_or(Ok(()), |registry| registry.fetch(message))
     }
 
     fn continue_if(&self, is_wanted: bool) -> ControlFlow<()> {

@@ -139,7 +139,7 @@ pub(super) fn expand(
 pub(super) fn probe(kafka: &Kafka, topics: &[String], deadline: Instant) -> Vec<Finding> {
     // The clients are built only to validate their settings. No transactional producer is built,
     // because it would fence the running one.
-    let has_producer = kafka.dead_letter_topic.is_some() || kafka.transactional_id.is_some();
+    let has_producer = !kafka.letter_topics.is_empty() || kafka.transactional_id.is_some();
     let producer = has_producer.then(|| kafka.producer.clone().build()).transpose();
     if let Some(error) = producer.err().or_else(|| kafka.member().build().err()) {
         return vec![
@@ -151,9 +151,10 @@ pub(super) fn probe(kafka: &Kafka, topics: &[String], deadline: Instant) -> Vec<
     if !queues.is_empty() {
         findings.extend(probe_topics(kafka, &queues, deadline));
     }
-    let is_reachable = !findings.iter().any(Finding::blocks_all);
-    let letters = kafka.dead_letter_topic.as_deref().filter(|_| is_reachable);
-    findings.extend(letters.map(|topic| probe_dead_letters(kafka, topic)));
+    if !findings.iter().any(Finding::blocks_all) {
+        let letters = kafka.letter_topics.all().into_iter();
+        findings.extend(letters.map(|topic| probe_dead_letters(kafka, &topic.name)));
+    }
     findings
 }
 

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::num::NonZeroUsize;
 use std::sync::{Arc, OnceLock};
 
-use keylane_service::{Call, Error, Settings};
+use keylane_service::{Call, Error, Settings, topic_routes};
 use serde::Deserialize;
 
 use super::credentials::{self, Credentials};
@@ -252,10 +252,8 @@ impl Routes {
             let problem = "routes by tenant and {tenant} need this setting or tenant_header";
             return Err(settings.invalid("tenant_field", problem));
         }
-        if self.selector == Some(Variable::Topic) && (has_own || by_topic == Some(false)) {
-            let problem = "routes by topic make each topic a tenant, so that one route's outage \
-                           does not affect another; remove the other tenant settings, or route by tenant";
-            return Err(settings.invalid("routes", problem));
+        if self.selector == Some(Variable::Topic) {
+            return topic_routes::make_tenants(settings, "route by tenant");
         }
         if self.uses(Variable::Topic) && !has_own {
             *settings = std::mem::take(settings).set_default("tenants.by_topic", true);
@@ -286,14 +284,10 @@ impl Routes {
         if self.default.is_some() || self.selector != Some(Variable::Topic) {
             return Ok(());
         }
-        for topic in peek::<Vec<String>>(settings, "topic")?.unwrap_or_default() {
-            let is_pattern = topic.starts_with('^');
-            if !is_pattern && !self.by_name.contains_key(topic.as_bytes()) {
-                let problem = format!("the topic {topic:?} has no route, and there is no `to`");
-                return Err(settings.invalid("routes", problem));
-            }
-        }
-        Ok(())
+        let topics = peek::<Vec<String>>(settings, "topic")?.unwrap_or_default();
+        let has_route =
+            |topic: &str| topic.starts_with('^') || self.by_name.contains_key(topic.as_bytes());
+        topic_routes::require_routes(settings, &topics, has_route, "set `to`")
     }
 
     /// Returns each origin, and whether one of its routes sets the `Host` header.

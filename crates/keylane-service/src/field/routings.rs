@@ -1,0 +1,36 @@
+//! Combines the routes' versions of routing, because commit metadata has one for the whole consumer.
+
+use std::sync::Arc;
+
+use super::{Routing, stored_hash};
+use crate::route::PerRoute;
+
+pub(crate) type Routings = PerRoute<Arc<Routing>>;
+
+impl Routings {
+    /// Returns the engine's [`route_version`](Routing::version).
+    pub(crate) fn version(&self) -> Option<u32> {
+        self.combine(Routing::version).or_else(|| self.common().version())
+    }
+
+    /// Returns the [fingerprint](Routing::fingerprint) of all routes.
+    pub(crate) fn fingerprint(&self) -> u32 {
+        let combined = self.combine(|routing| Some(routing.fingerprint()));
+        combined.unwrap_or_else(|| self.common().fingerprint())
+    }
+
+    /// Hashes the common value and those that differ from it, if any do. So a route with the
+    /// service's key can be added or removed without invalidating commit metadata. The result is
+    /// stored, and must stay the same in every release.
+    fn combine(&self, value: impl Fn(&Routing) -> Option<u32>) -> Option<u32> {
+        let common = value(self.common()).unwrap_or(0);
+        let mut own = String::new();
+        for (topic, routing) in self.routes() {
+            let value = value(routing).unwrap_or(0);
+            if value != common {
+                own += &format!("\0{topic}\0{value}");
+            }
+        }
+        (!own.is_empty()).then(|| stored_hash(&format!("routes\0{common}{own}")))
+    }
+}

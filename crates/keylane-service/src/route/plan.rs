@@ -1,0 +1,230 @@
+//! Reads the settings of a service's routes, and refuses routes that cannot work together.
+
+use std::collections::BTreeMap;
+use std::num::NonZeroUsize;
+
+use keylane::{IndependentTopic, Mode};
+use serde::de::IgnoredAny;
+
+use super::{Shape, topic_routes};
+use crate::field::Field;
+use crate::launch::{OPEN_MAX, SHARDS};
+use crate::options::field;
+use crate::source::Subscription;
+use crate::{Error, Settings};
+
+/// The default concurrency of an async batch handler. Further batches would only be smaller.
+const OPEN_BATCHES: usize = 128;
+
+const ORIGIN: &str = "the routes";
+
+/// A route as the program has declared it.
+pub(crate) struct Declared {
+    pub(super) topic: String,
+    pub(super) shape: Shape,
+    pub(super) defaults: Vec<(&'static str, String)>,
+}
+
+/// The names that a table `routes.TOPIC` may have.
+#[derive(serde::Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Table {
+    #[serde(rename = "key_field")]
+    _key_field: Option<IgnoredAny>,
+    #[serde(rename = "key_header")]
+    _key_header: Option<IgnoredAny>,
+    concurrency: Option<NonZeroUsize>,
+    dead_letter_topic: Option<String>,
+}
+
+/// One route's parsed settings.
+pub(crate) struct RoutePlan {
+    engine: IndependentTopic,
+    /// `None` if the route has the service's key, and `Some(None)` for the message's own key.
+    key: Option<Option<Field>>,
+    dead_letter_topic: Option<String>,
+}
+
+/// The routes of a service; none if it has a single handler.
+#[derive(Default)]
+pub(crate) struct RoutePlans(Vec<RoutePlan>);
+
+/// Returns a topic's name in the table `routes`, as an environment variable can spell it.
+fn table_name(topic: &str) -> String {
+    topic.to_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "_")
+}
+
+fn setting(topic: &str, name: &str) -> String {
+    format!("routes.{}.{name}", table_name(topic))
+}
+
+fn check_topics(routes: &[Declared]) -> Result<(), Error> {
+    let mut by_name = BTreeMap::new();
+    for Declared { topic, .. } in routes {
+        let problem = match by_name.insert(table_name(topic), topic) {
+            Some(other) if other == topic => format!("the topic {topic:?} has two routes"),
+            Some(other) => format!("the routes {other:?} and {topic:?} would share their settings"),
+            None if topic.is_empty() || topic.starts_with('^') => {
+                format!("the route {topic:?} must name one topic")
+            }
+            None => continue,
+        };
+        return Err(Error::settings(problem));
+    }
+    Ok(())
+}
+
+impl RoutePlans {
+    /// Reads the table `routes`, and sets the subscription, the tenants and `open_max`.
+    pub(crate) fn read(routes: &[Declared], settings: &mut Settings) -> Result<Self, Error> {
+        if routes.is_empty() {
+            return Ok(Self::default());
+        }
+        check_topics(routes)?;
+        if settings.get("mode")?.is_some_and(|mode: Mode| mode != Mode::KeySharded) {
+            return Err(settings.invalid("mode", "routes need the mode key_sharded"));
+        }
+        topic_routes::make_tenants(settings, "run a service per topic with Launch::start_all")?;
+        settings.rename_entries("routes", table_name);
+        for route in routes {
+            for (name, value) in &route.defaults {
+                *settings =
+                    std::mem::take(settings).set_default(&setting(&route.topic, name), value);
+            }
+        }
+        let mut tables: BTreeMap<String, Table> = settings.take("routes")?.unwrap_or_default();
+        let mut plans = Self::default();
+        for route in routes {
+            plans.0.push(RoutePlan::read(
+                route,
+                tables.remove(&table_name(&route.topic)),
+                settings,
+            )?);
+        }
+        if let Some(name) = tables.keys().next() {
+            let problem = format!("there is no such route, only {}", plans.topics().join(", "));
+            return Err(settings.invalid(&format!("routes.{name}"), problem));
+        }
+        plans
+            .require_routes(&settings.get::<Vec<String>>("topic")?.unwrap_or_default(), settings)?;
+        let workers =
+            plans.0.iter().map(|route| route.engine.workers).fold(0, usize::saturating_add);
+        *settings = std::mem::take(settings).set("open_max", workers, ORIGIN);
+        if settings.layer("kafka.assign").is_none() {
+            let topics = serde_json::json!(plans.topics());
+            *settings = std::mem::take(settings).set("topic", topics, ORIGIN);
+        }
+        Ok(plans)
+    }
+
+    fn topics(&self) -> Vec<&str> {
+        self.0.iter().map(RoutePlan::topic).collect()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &RoutePlan> {
+        self.0.iter()
+    }
+
+    pub(crate) fn get(&self, topic: &str) -> Option<&RoutePlan> {
+        self.iter().find(|route| route.topic() == topic)
+    }
+
+    /// Fails if the service has routes, but none for one of these topics or patterns.
+    pub(crate) fn require_routes(
+        &self,
+        topics: &[String],
+        settings: &Settings,
+    ) -> Result<(), Error> {
+        let has_route = |topic: &str| self.0.is_empty() || self.get(topic).is_some();
+        let alternative = "do not subscribe to it: the routes are the subscription";
+        topic_routes::require_routes(settings, topics, has_route, alternative)
+    }
+
+    /// Adds the routes' own dead-letter topics. The engine gives up messages of all routes or of
+    /// none, so each route needs a topic if one has, unless the program provides the sink.
+    pub(crate) fn add_letters(
+        &self,
+        subscription: &mut Subscription,
+        has_own_sink: bool,
+        settings: &Settings,
+    ) -> Result<(), Error> {
+        let letters = &mut subscription.letters;
+        for route in self.iter() {
+            if let Some(name) = &route.dead_letter_topic {
+                letters.add(route.topic(), name, setting(route.topic(), "dead_letter_topic"));
+            }
+        }
+        letters.check_unread(&subscription.topics, settings)?;
+        match self.iter().find(|route| letters.of(route.topic()).is_none()) {
+            Some(route) if !letters.is_empty() && !has_own_sink => {
+                let problem = "another route has a dead-letter topic, so this one needs one too; \
+                               set this, or dead_letter_topic for all routes";
+                Err(settings.invalid(&setting(route.topic(), "dead_letter_topic"), problem))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns whether a route looks up its key in payloads.
+    pub(crate) fn has_key_field(&self) -> bool {
+        self.iter().any(|route| matches!(route.key, Some(Some(Field::Json(_)))))
+    }
+
+    pub(crate) fn for_engine(&self) -> Vec<IndependentTopic> {
+        self.iter().map(|route| route.engine.clone()).collect()
+    }
+}
+
+impl RoutePlan {
+    fn read(
+        route: &Declared,
+        table: Option<Table>,
+        settings: &mut Settings,
+    ) -> Result<Self, Error> {
+        let Shape { is_blocking, takes_batches } = route.shape;
+        let concurrency = table.as_ref().and_then(|table| table.concurrency);
+        let (name, default) = match (is_blocking, takes_batches) {
+            (true, _) => ("shards", SHARDS),
+            (false, true) => ("open_max", OPEN_BATCHES),
+            (false, false) => ("open_max", OPEN_MAX),
+        };
+        let common: Option<NonZeroUsize> = settings.get(name)?;
+        let engine = IndependentTopic {
+            name: route.topic.clone(),
+            workers: concurrency.or(common).map_or(default, NonZeroUsize::get),
+            is_limit_exact: concurrency.is_some() || is_blocking,
+            is_unbatched: !takes_batches,
+            is_blocking,
+        };
+        let prefix = setting(&route.topic, "key");
+        let key = field(settings, &prefix)?;
+        if matches!(key, Some(Field::Header(_))) && settings.is_off("kafka.headers") {
+            let problem = format!("{prefix}_header needs the headers");
+            return Err(settings.invalid("kafka.headers", problem));
+        }
+        let is_off = |kind| settings.is_off(&format!("{prefix}_{kind}"));
+        let key = (key.is_some() || is_off("field") || is_off("header")).then_some(key);
+        Ok(Self { engine, key, dead_letter_topic: table.and_then(|table| table.dead_letter_topic) })
+    }
+
+    pub(crate) fn topic(&self) -> &str {
+        &self.engine.name
+    }
+
+    pub(crate) fn workers(&self) -> usize {
+        self.engine.workers
+    }
+
+    /// Returns the location of the route's key, given the service's.
+    pub(crate) fn key(&self, common: Option<&Field>) -> Option<Field> {
+        self.key.clone().unwrap_or_else(|| common.cloned())
+    }
+
+    /// Describes the handler, as in "async handler, up to 8 calls".
+    pub(crate) fn describe(&self) -> String {
+        let IndependentTopic { workers, is_unbatched, is_blocking, .. } = self.engine;
+        let kind = if is_blocking { "blocking" } else { "async" };
+        let batch = if is_unbatched { "" } else { " batch" };
+        format!("{kind}{batch} handler, up to {workers} calls")
+    }
+}
