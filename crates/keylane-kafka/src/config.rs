@@ -8,12 +8,14 @@ use std::time::Duration;
 use keylane_source::SeekTo;
 use rdkafka::ClientConfig;
 
-use crate::producer::KafkaProducerBuilder;
 use crate::properties::{Properties, check_no_nul};
 use crate::token::Tokens;
+use crate::transactions::TransactionalId;
 use crate::{ClientProperties, Error, KafkaSource, TokenResult, connections, event_hubs};
+use outputs::Outputs;
 pub(crate) use prefetch::Prefetch;
 
+mod outputs;
 mod prefetch;
 
 /// Consumer properties that users cannot set, each with the reason.
@@ -90,7 +92,7 @@ pub struct KafkaSourceBuilder {
     metadata_max: Option<usize>,
     revoke_bound: Option<Duration>,
     broker_session_timeout: Option<Duration>,
-    outputs: Option<(KafkaProducerBuilder, String)>,
+    outputs: Outputs,
     default_start: SeekTo,
     uses_group: bool,
 }
@@ -147,7 +149,7 @@ impl KafkaSourceBuilder {
             metadata_max: None,
             revoke_bound: None,
             broker_session_timeout: None,
-            outputs: None,
+            outputs: Outputs::default(),
             default_start: SeekTo::Earliest,
             uses_group: true,
         }
@@ -219,7 +221,10 @@ impl KafkaSourceBuilder {
     /// two aliases.
     #[must_use]
     pub fn set(mut self, property: impl Into<String>, value: impl Into<String>) -> Self {
-        self.properties.set(property.into(), value.into());
+        let property = property.into();
+        let value = value.into();
+        self.outputs.share(&property, &value);
+        self.properties.set(property, value);
         self
     }
 
@@ -234,6 +239,9 @@ impl KafkaSourceBuilder {
             self.group.extend(file.group());
         }
         self.default_start = file.start().unwrap_or(self.default_start);
+        for (name, value) in file.producer() {
+            self.outputs.share(name, value);
+        }
         file.consumer().fold(self, |builder, (name, value)| builder.set(name, value))
     }
 
@@ -316,41 +324,6 @@ impl KafkaSourceBuilder {
         self
     }
 
-    /// Stores a listener's outputs exactly once, in one transaction with the offset of the message
-    /// that caused them. Outputs wait for the first commit that covers their message, usually
-    /// within `commit_interval`.
-    ///
-    /// The guarantee covers only what is stored in Kafka: a database that the listener writes to
-    /// may see a message twice. Consumers of the outputs need `isolation.level` `read_committed`,
-    /// which is librdkafka's default.
-    ///
-    /// `transactional_id` must be unique among running instances, and stable across restarts. A
-    /// restart then aborts an unfinished transaction at once, instead of after
-    /// `transaction.timeout.ms` (10 s, unless the producer sets it).
-    ///
-    /// An output larger than the producer's `message.max.bytes` (here 1000000 by default) is a
-    /// failed attempt. Lower that property if your topics have a smaller limit.
-    ///
-    /// ```no_run
-    /// use keylane_kafka::{KafkaProducer, KafkaSource};
-    ///
-    /// let source = KafkaSource::builder("localhost:9092", "billing")
-    ///     .subscribe(["orders"])
-    ///     .outputs(KafkaProducer::builder("localhost:9092"), "billing-0")
-    ///     .build()?;
-    /// # Ok::<(), keylane_kafka::Error>(())
-    /// ```
-    #[doc(alias("exactly_once", "transactions"))]
-    #[must_use]
-    pub fn outputs(
-        mut self,
-        producer: KafkaProducerBuilder,
-        transactional_id: impl Into<String>,
-    ) -> Self {
-        self.outputs = Some((producer, transactional_id.into()));
-        self
-    }
-
     /// Opens fixed partitions without looking up the group's offsets, which would need an ACL.
     pub(crate) fn without_committed_offsets(mut self) -> Self {
         self.uses_group = false;
@@ -360,7 +333,8 @@ impl KafkaSourceBuilder {
     /// Returns a read-only copy of these settings, for reading only these partitions.
     pub(crate) fn outside_group(&self, partitions: Vec<(String, u32)>) -> Self {
         let topics = vec![Topics::Assign(partitions)];
-        let builder = Self { topics, outputs: None, uses_group: false, ..self.clone() };
+        let mut builder = Self { topics, uses_group: false, ..self.clone() };
+        builder.take_producer();
         builder.set("allow.auto.create.topics", "false")
     }
 
@@ -370,10 +344,13 @@ impl KafkaSourceBuilder {
     ///
     /// Fails if a property or argument is invalid. The error names it and the allowed values, and
     /// never shows a value that may be secret.
-    pub fn build(self) -> Result<KafkaSource, Error> {
+    pub fn build(mut self) -> Result<KafkaSource, Error> {
+        let producer = self.take_producer();
         let mut options = self.options()?;
         options.properties = self.properties.for_client(&self.servers)?;
-        let (tokens, outputs) = (options.properties.tokens(), self.outputs.clone());
+        let tokens = options.properties.tokens();
+        let outputs =
+            producer.map(|(producer, name)| (producer, TransactionalId::new(name, &options)));
         let opened = KafkaSource::open(&self.client_config(), options, tokens, outputs);
         opened.map_err(|error| self.properties.name_files(error))
     }

@@ -49,6 +49,7 @@ mod lookup;
 #[cfg(any(feature = "tls", target_os = "linux"))]
 mod openssl;
 mod poller;
+mod produce;
 mod routes;
 pub(crate) mod token;
 mod topics;
@@ -66,6 +67,7 @@ use list::{list_of, partition_of, set_leader_epochs};
 use lookup::Lookups;
 pub(crate) use lookup::{Reply, locate, watermarks};
 pub(crate) use poller::PolledProducer;
+pub(crate) use produce::{Opaque, enqueue};
 pub(crate) use routes::Routes;
 pub(crate) use topics::Topic;
 pub(crate) use version::{is_tested_version, version_name};

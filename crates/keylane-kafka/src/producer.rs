@@ -6,15 +6,15 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use keylane_source::{QueueId, SourceError};
+use keylane_source::{Output, QueueId, SourceError};
 use parking_lot::RwLock;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 
 use crate::acl;
 use crate::config::is_topic_name;
 use crate::native::Code;
-use crate::properties::check_no_nul;
-use crate::transactions::{Failure, Step};
+use crate::properties::{Properties, check_no_nul};
+use crate::transactions::{Failure, Flaw, Step};
 
 mod builder;
 mod bulk;
@@ -28,7 +28,7 @@ mod sibling;
 pub use builder::KafkaProducerBuilder;
 pub(crate) use builder::OWNED;
 pub use bulk::Bulk;
-use client::{Delivery, ErasedProducer, FirstFailure};
+use client::{Delivery, ErasedProducer, FirstFailure, Undelivered};
 use receipt::Receipt;
 pub use record::Record;
 use record::raw_record;
@@ -70,7 +70,7 @@ struct Shared {
 impl KafkaProducer {
     /// Returns a builder for a producer that connects to `servers` (`host:port[,host:port...]`).
     pub fn builder(servers: impl Into<String>) -> KafkaProducerBuilder {
-        KafkaProducerBuilder::new(servers.into())
+        KafkaProducerBuilder::new(servers.into(), Properties::default())
     }
 
     /// Creates a topic with this many partitions and the broker's default replication factor.
@@ -182,11 +182,20 @@ impl KafkaProducer {
         receipt
     }
 
-    /// Enqueues a message of a transaction, blocking for up to 30 s while the producer's queue is
+    /// Enqueues the outputs of a transaction, blocking for up to 30 s while the producer's queue is
     /// full. [`take_failure`](Self::take_failure) reports a failed delivery.
-    pub(crate) fn send_in_transaction(&self, record: Record<'_>) -> Result<(), SourceError> {
-        let enqueued = self.enqueue(record, Delivery::default(), Instant::now() + ROOM_TIMEOUT);
-        enqueued.map_err(|(refused, _)| refused.error)
+    pub(crate) fn send_in_transaction(&self, outputs: &[Output]) -> Result<(), Code> {
+        let Err((index, code)) = self.client().enqueue(outputs, ROOM_TIMEOUT) else {
+            return Ok(());
+        };
+        // librdkafka has its own size limit, which also counts the framing of each header.
+        if let Some(flaw) = Flaw::of(code) {
+            let topic = outputs[index].topic();
+            let text = format!("send to {topic}: {code}");
+            let flaw = Some((topic.to_owned(), flaw));
+            self.shared.first_failure.lock().get_or_insert(Undelivered { text, flaw });
+        }
+        Err(code)
     }
 
     /// Enqueues a message, blocking for up to 30 s while the producer's queue is full. The callback
@@ -205,12 +214,9 @@ impl KafkaProducer {
         room_until: Instant,
         on_delivery: impl FnOnce(Result<(), NotStored>) + Send + 'static,
     ) {
-        let mut delivery = Delivery::default();
-        *delivery.on_delivery.get_mut() = Some(Box::new(on_delivery));
-        if let Err((error, delivery)) = self.enqueue(record, delivery, room_until)
-            && let Some(on_delivery) = delivery.on_delivery.into_inner()
+        if let Err((error, delivery)) = self.enqueue(record, Delivery::new(on_delivery), room_until)
         {
-            on_delivery(Err(error));
+            delivery.report(Err(error));
         }
     }
 
@@ -294,7 +300,7 @@ impl KafkaProducer {
     }
 
     /// Returns the first delivery failure of a transaction's message since the last call.
-    pub(crate) fn take_failure(&self) -> Option<String> {
+    pub(crate) fn take_failure(&self) -> Option<Undelivered> {
         self.shared.first_failure.lock().take()
     }
 
@@ -305,10 +311,9 @@ impl KafkaProducer {
     fn enqueue(
         &self,
         record: Record<'_>,
-        delivery: Delivery,
+        mut delivery: Delivery,
         room_until: Instant,
-    ) -> Result<(), (NotStored, Box<Delivery>)> {
-        let mut delivery = Box::new(delivery);
+    ) -> Result<(), (NotStored, Delivery)> {
         let topic = record.topic;
         if check_no_nul("the topic", topic).is_err() || topic.is_empty() {
             let error = SourceError::fatal(format!("send to {topic:?}: not a topic"));

@@ -17,6 +17,7 @@ mod file;
 mod redaction;
 
 pub use file::ClientProperties;
+pub(crate) use file::{is_consumer_only, is_producer_only};
 pub(crate) use redaction::config_error;
 use redaction::{is_printable, shown};
 
@@ -43,6 +44,10 @@ pub(crate) struct Properties {
 impl Properties {
     pub(crate) fn set(&mut self, name: String, value: String) {
         self.set.insert(name, value);
+    }
+
+    pub(crate) fn retain(&mut self, keeps: impl Fn(&str) -> bool) {
+        self.set.retain(|name, _| keeps(name));
     }
 
     pub(crate) fn set_tokens(&mut self, tokens: Tokens) {

@@ -29,7 +29,7 @@ use crate::native::Client;
 use crate::producer::KafkaProducerBuilder;
 use crate::signal::Signal;
 use crate::token::Tokens;
-use crate::transactions;
+use crate::transactions::{self, TransactionalId};
 
 mod close;
 mod cluster;
@@ -96,7 +96,7 @@ impl KafkaSource {
         config: &ClientConfig,
         options: Options,
         tokens: Option<Tokens>,
-        outputs: Option<(KafkaProducerBuilder, String)>,
+        outputs: Option<(KafkaProducerBuilder, TransactionalId)>,
     ) -> Result<Self, Error> {
         let signal = Arc::new(Signal::new(options.prefetch.full_response()));
         let mut clients = Clients::new(config, tokens, Arc::clone(&signal));

@@ -116,6 +116,7 @@ impl Code {
     pub(crate) const TOPIC_EXISTS: Self =
         Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR_TOPIC_ALREADY_EXISTS as i32);
     pub(crate) const INVALID: Self = Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR__INVALID_ARG as i32);
+    pub(super) const QUEUE_FULL: Self = Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR__QUEUE_FULL as i32);
     pub(crate) const TIMED_OUT: Self = Self(RDKafkaRespErr::RD_KAFKA_RESP_ERR__TIMED_OUT as i32);
     /// The group's coordinator is moving, starting or loading its groups.
     pub(super) const NO_COORDINATOR: [Self; 3] = [

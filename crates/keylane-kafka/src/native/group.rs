@@ -31,6 +31,12 @@ impl Group {
         NonNull::new(unsafe { sys::rd_kafka_consumer_group_metadata(client) }).map(Self)
     }
 
+    /// Whether the coordinator checks offsets that are sent with this metadata against the group's
+    /// generation. It accepts those of a client that has left, as it does those of a non-member.
+    pub(crate) fn is_member(&self) -> bool {
+        self.generation() > 0 && !self.member_id().is_empty()
+    }
+
     /// Returns the group's generation, which is not positive if this client is not a member.
     pub(super) fn generation(&self) -> i32 {
         // SAFETY: the metadata is alive.

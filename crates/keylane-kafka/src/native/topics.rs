@@ -21,8 +21,8 @@ pub(crate) struct Topic {
     pub(crate) brokers: Vec<(i32, String)>,
 }
 
-/// An owned topic handle, used to request one topic's metadata without creating the topic.
-struct TopicHandle(*mut sys::rd_kafka_topic_t);
+/// An owned topic handle. It must be dropped before its client.
+pub(super) struct TopicHandle(pub(super) *mut sys::rd_kafka_topic_t);
 
 impl Drop for TopicHandle {
     fn drop(&mut self) {

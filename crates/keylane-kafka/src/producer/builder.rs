@@ -37,10 +37,19 @@ const DEFAULTS: &[(&str, &str)] = &[
     ("message.max.bytes", "1000000000"),
 ];
 
-/// Additional defaults for a transactional producer. An abandoned transaction times out soon, and a
-/// message that a topic would reject as too large is rejected locally.
-const TRANSACTIONAL: &[(&str, &str)] =
-    &[("transaction.timeout.ms", "10000"), ("message.max.bytes", "1000000")];
+/// Additional defaults for a transactional producer.
+const TRANSACTIONAL: &[(&str, &str)] = &[
+    // Readers wait this long for the transaction of a crashed process.
+    ("transaction.timeout.ms", "10000"),
+    // A message that a topic with default settings would refuse is rejected locally.
+    ("message.max.bytes", "1000000"),
+    // A transaction that closely follows another is refused until the coordinator has finished that
+    // one, which takes milliseconds. The backoff doubles with each retry.
+    ("retry.backoff.ms", "10"),
+];
+
+/// librdkafka's default for `batch.size`.
+const BATCH_BYTES: usize = 1_000_000;
 
 /// An upper bound on a message's size in addition to its key, payload and headers.
 const OVERHEAD: usize = 1_000;
@@ -65,8 +74,8 @@ pub struct KafkaProducerBuilder {
 }
 
 impl KafkaProducerBuilder {
-    pub(super) fn new(servers: String) -> Self {
-        Self { servers, properties: Properties::default() }
+    pub(crate) fn new(servers: String, properties: Properties) -> Self {
+        Self { servers, properties }
     }
 
     /// Sets a librdkafka property. These defaults differ from librdkafka's: `enable.idempotence` is
@@ -93,6 +102,14 @@ impl KafkaProducerBuilder {
     /// Like [`set`](Self::set), unless the property is already set under any alias.
     pub(crate) fn set_default(self, property: &str, value: &str) -> Self {
         if self.properties.find(property).is_some() { self } else { self.set(property, value) }
+    }
+
+    /// Lowers `batch.size` to a quarter, and returns the new value.
+    pub(crate) fn shrink_batches(&mut self) -> usize {
+        let set = self.properties.get("batch.size").and_then(|bytes| bytes.parse().ok());
+        let bytes = set.unwrap_or(BATCH_BYTES).min(BATCH_BYTES).div_ceil(4);
+        self.properties.set("batch.size".to_owned(), bytes.to_string());
+        bytes
     }
 
     /// Configures the producer for single messages that are too large without compression. A
@@ -206,9 +223,6 @@ impl KafkaProducerBuilder {
         id: &str,
         activity: &Arc<Activity>,
     ) -> Result<KafkaProducer, Error> {
-        if id.is_empty() {
-            return Err(Error::new("the transactional id is empty: name this instance"));
-        }
         check_no_nul("the transactional id", id)?;
         let mut config = self.transactional_config()?;
         idempotence::reconcile(&self.properties, &mut config, true);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use keylane_source::{QueueId, SeekTo, SourceError};
+use keylane_source::{Output, QueueId, SeekTo, SourceError};
 use parking_lot::Mutex;
 use rdkafka::client::{ClientContext, OAuthToken};
 use rdkafka::config::RDKafkaLogLevel;
@@ -17,21 +17,37 @@ use rdkafka::producer::{BaseProducer, BaseRecord, Producer, ProducerContext};
 use rdkafka::{ClientConfig, Message as _, Offset};
 
 use super::{CREATE_TIMEOUT, NotStored};
-use crate::native::{self, Code, PolledProducer};
+use crate::native::{self, Code, Opaque, PolledProducer};
 use crate::properties::Properties;
-use crate::transactions::{Activity, Failure, STEP_TIMEOUT, Step};
+use crate::transactions::{Activity, Failure, Flaw, STEP_TIMEOUT, Step};
 
-/// The callback that waits for a message's delivery report. The mutex is never contended: it exists
-/// because `rdkafka` requires this value to be `Sync`, and a closure need not be.
-#[derive(Default)]
-pub(super) struct Delivery {
-    pub(super) on_delivery: Mutex<Option<DeliveryCallback>>,
+/// The callback that waits for a message's delivery report. An output has none. The mutex is never
+/// contended: it exists because `rdkafka` requires this value to be `Sync`, and a closure need not be.
+pub(super) type Delivery = Opaque<Mutex<DeliveryCallback>>;
+
+type DeliveryCallback = Box<dyn FnOnce(Result<(), NotStored>) + Send>;
+
+impl Delivery {
+    pub(super) fn new(on_delivery: impl FnOnce(Result<(), NotStored>) + Send + 'static) -> Self {
+        Self(Some(Box::new(Mutex::new(Box::new(on_delivery)))))
+    }
+
+    pub(super) fn report(self, result: Result<(), NotStored>) {
+        if let Some(on_delivery) = self.0 {
+            on_delivery.into_inner()(result);
+        }
+    }
 }
 
-/// The error of the first failed message that had no callback.
-pub(super) type FirstFailure = Arc<Mutex<Option<String>>>;
+/// The first output that has failed.
+pub(super) type FirstFailure = Arc<Mutex<Option<Undelivered>>>;
 
-pub(super) type DeliveryCallback = Box<dyn FnOnce(Result<(), NotStored>) + Send>;
+/// Why outputs were not stored.
+pub(crate) struct Undelivered {
+    pub(crate) text: String,
+    /// The first topic that has refused a batch for its content, and why.
+    pub(crate) flaw: Option<(String, Flaw)>,
+}
 
 /// The producer's context, which handles delivery reports and token requests. `rdkafka` decides
 /// from the context's type whether to request tokens, so the choice is the const parameter
@@ -74,7 +90,8 @@ impl<const TOKENS: bool> Deliveries<TOKENS> {
 
 /// A polled producer, with the `TOKENS` type parameter erased.
 pub(super) trait ErasedProducer: Send + Sync {
-    fn send(&self, record: Raw<'_>) -> Result<(), (KafkaError, Box<Delivery>)>;
+    fn send(&self, record: Raw<'_>) -> Result<(), (KafkaError, Delivery)>;
+    fn enqueue(&self, outputs: &[Output], timeout: Duration) -> Result<(), (usize, Code)>;
     fn poll(&self, timeout: Duration);
     fn flush(&self, timeout: Duration) -> Result<(), KafkaError>;
     fn in_flight_count(&self) -> i32;
@@ -88,7 +105,7 @@ pub(super) trait ErasedProducer: Send + Sync {
     fn create_topic(&self, name: &CStr, partitions: c_int) -> Result<(), (Code, String)>;
 }
 
-pub(super) type Raw<'a> = BaseRecord<'a, [u8], [u8], Box<Delivery>>;
+pub(super) type Raw<'a> = BaseRecord<'a, [u8], [u8], Delivery>;
 
 pub(super) fn start<const TOKENS: bool>(
     config: &ClientConfig,
@@ -100,9 +117,12 @@ pub(super) fn start<const TOKENS: bool>(
 }
 
 impl<const TOKENS: bool> ErasedProducer for PolledProducer<Deliveries<TOKENS>> {
-    fn send(&self, record: Raw<'_>) -> Result<(), (KafkaError, Box<Delivery>)> {
+    fn send(&self, record: Raw<'_>) -> Result<(), (KafkaError, Delivery)> {
         BaseProducer::send(self, record)
             .map_err(|(error, refused)| (error, refused.delivery_opaque))
+    }
+    fn enqueue(&self, outputs: &[Output], timeout: Duration) -> Result<(), (usize, Code)> {
+        native::enqueue(self, outputs, timeout)
     }
     fn poll(&self, timeout: Duration) {
         BaseProducer::poll(self, timeout);
@@ -205,9 +225,9 @@ impl<const TOKENS: bool> ClientContext for Deliveries<TOKENS> {
 }
 
 impl<const TOKENS: bool> ProducerContext for Deliveries<TOKENS> {
-    type DeliveryOpaque = Box<Delivery>;
+    type DeliveryOpaque = Delivery;
 
-    fn delivery(&self, result: &DeliveryResult<'_>, delivery: Box<Delivery>) {
+    fn delivery(&self, result: &DeliveryResult<'_>, delivery: Delivery) {
         let (Ok(message) | Err((_, message))) = result;
         let doing = || format!("store a message in {}/{}", message.topic(), message.partition());
         let refusal = match result {
@@ -226,13 +246,17 @@ impl<const TOKENS: bool> ProducerContext for Deliveries<TOKENS> {
             }
             Ok(_) => None,
         };
-        match (delivery.on_delivery.into_inner(), refusal) {
-            (Some(on_delivery), None) => on_delivery(Ok(())),
-            (Some(on_delivery), Some(refusal)) => on_delivery(Err(refusal)),
-            (None, None) => {}
-            (None, Some(refusal)) => {
-                self.first_failure.lock().get_or_insert_with(|| refusal.error.to_string());
+        match refusal {
+            Some(refusal) if delivery.0.is_none() => {
+                let mut first = self.first_failure.lock();
+                let text = || refusal.error.to_string();
+                let first = first.get_or_insert_with(|| Undelivered { text: text(), flaw: None });
+                let code = result.as_ref().err().and_then(|(error, _)| error.rdkafka_error_code());
+                if let Some(flaw) = code.map(Code::of).and_then(Flaw::of) {
+                    first.flaw.get_or_insert_with(|| (message.topic().to_owned(), flaw));
+                }
             }
+            refusal => delivery.report(refusal.map_or(Ok(()), Err)),
         }
     }
 }

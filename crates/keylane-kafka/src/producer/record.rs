@@ -69,7 +69,7 @@ impl<'a> Record<'a> {
     }
 }
 
-pub(super) fn raw_record(record: Record<'_>, delivery: Box<Delivery>) -> Raw<'_> {
+pub(super) fn raw_record(record: Record<'_>, delivery: Delivery) -> Raw<'_> {
     let mut raw = BaseRecord::with_opaque_to(record.topic, delivery);
     raw.key = record.key;
     raw.payload = record.payload;

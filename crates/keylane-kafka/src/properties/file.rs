@@ -117,18 +117,26 @@ impl ClientProperties {
 
     /// The librdkafka properties for a consumer, including secrets, without servers and group.
     pub fn consumer(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.without(PRODUCER_ONLY)
+        self.without(is_producer_only)
     }
 
     /// The librdkafka properties for a producer, including secrets, without servers.
     pub fn producer(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.without(CONSUMER_ONLY)
+        self.without(is_consumer_only)
     }
 
-    fn without(&self, prefixes: &'static str) -> impl Iterator<Item = (&str, &str)> {
+    fn without(&self, is_excluded: fn(&str) -> bool) -> impl Iterator<Item = (&str, &str)> {
         let all = self.settings.set.iter().map(|(name, value)| (name.as_str(), value.as_str()));
-        all.filter(move |(name, _)| !has_prefix(name, prefixes))
+        all.filter(move |(name, _)| !is_excluded(name))
     }
+}
+
+pub(crate) fn is_consumer_only(name: &str) -> bool {
+    has_prefix(name, CONSUMER_ONLY)
+}
+
+pub(crate) fn is_producer_only(name: &str) -> bool {
+    has_prefix(name, PRODUCER_ONLY)
 }
 
 fn has_prefix(name: &str, prefixes: &str) -> bool {

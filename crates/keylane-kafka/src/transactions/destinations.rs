@@ -10,9 +10,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use keylane_source::{Output, OutputCheck};
-use parking_lot::RwLock;
+use keylane_source::Output;
 
+use super::rejections::{Missing, Rejections};
 use crate::acl;
 use crate::config::is_topic_name;
 use crate::native::Code;
@@ -21,35 +21,12 @@ use crate::producer::KafkaProducer;
 /// How long the first commit waits for a topic that the broker may be creating automatically.
 const CREATION_WAIT: Duration = Duration::from_secs(1);
 /// How long metadata may take to reach every broker.
-const GRACE: Duration = Duration::from_secs(5);
+pub(super) const GRACE: Duration = Duration::from_secs(5);
 pub(super) const RECHECK_EVERY: Duration = Duration::from_millis(500);
 const METADATA_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A topic's number of partitions, or why it cannot be written to.
-type Partitions = Result<u32, Code>;
-
-/// The topics with a known problem, against which the engine checks outputs.
-#[derive(Debug, Default)]
-pub(crate) struct Rejections(RwLock<HashMap<String, Rejection>>);
-
-#[derive(Debug)]
-struct Rejection {
-    found: Partitions,
-    /// Whether the problem has lasted for [`GRACE`].
-    is_confirmed: bool,
-}
-
-impl OutputCheck for Rejections {
-    fn check(&self, output: &Output) -> Result<(), String> {
-        check_name(output.topic())?;
-        self.0.read().get(output.topic()).map_or(Ok(()), |it| check(output, it.found))
-    }
-
-    fn retry_after(&self, output: &Output) -> Option<Duration> {
-        let is_in_doubt = |it: &Rejection| !it.is_confirmed && check(output, it.found).is_err();
-        self.0.read().get(output.topic()).is_some_and(is_in_doubt).then_some(GRACE / 2)
-    }
-}
+pub(super) type Partitions = Result<u32, Code>;
 
 /// A topic that is missing or lacks a partition.
 struct Suspect {
@@ -66,10 +43,14 @@ pub(super) struct Destinations {
     /// When a metadata request last timed out. No request is sent for a short time afterwards, so
     /// that an outage does not delay every commit.
     timed_out_at: Option<Instant>,
-    pub(super) rejections: Arc<Rejections>,
+    rejections: Arc<Rejections>,
 }
 
 impl Destinations {
+    pub(super) fn new(rejections: Arc<Rejections>) -> Self {
+        Self { rejections, ..Self::default() }
+    }
+
     /// Checks that each output's topic and partition exist. If no metadata response arrives, the
     /// outputs are accepted, and the transaction itself reports the outage.
     pub(super) fn verify(
@@ -77,7 +58,10 @@ impl Destinations {
         producer: &KafkaProducer,
         outputs: &[Output],
     ) -> Result<(), String> {
-        for output in outputs {
+        let is_same = |one: &Output, next: &Output| {
+            one.topic() == next.topic() && one.partition() == next.partition()
+        };
+        for output in outputs.chunk_by(is_same).map(|run| &run[0]) {
             let (topic, partition) = (output.topic(), output.partition().unwrap_or(0));
             let cached = self.known.get(topic).map(|found| check(output, *found));
             match (cached, self.suspects.get_mut(topic)) {
@@ -100,8 +84,7 @@ impl Destinations {
             if let Err(error) = check(output, found) {
                 let suspect = Suspect { partition, since, checked_at: since };
                 self.suspects.insert(topic.to_owned(), suspect);
-                let rejection = Rejection { found, is_confirmed: false };
-                self.rejections.0.write().insert(topic.to_owned(), rejection);
+                self.rejections.set_missing(topic, Some(Missing { found, is_confirmed: false }));
                 return Err(error);
             }
         }
@@ -124,10 +107,10 @@ impl Destinations {
         let (topic, Some(found)) = (topic.clone(), found) else { return };
         if found.is_ok_and(|count| suspect.partition < count) {
             self.suspects.remove(&topic);
-            self.rejections.0.write().remove(&topic);
+            self.rejections.set_missing(&topic, None);
         } else {
             let is_confirmed = suspect.since.elapsed() >= GRACE;
-            self.rejections.0.write().insert(topic.clone(), Rejection { found, is_confirmed });
+            self.rejections.set_missing(&topic, Some(Missing { found, is_confirmed }));
         }
         self.known.insert(topic, found);
     }
@@ -143,7 +126,7 @@ fn await_topic(producer: &KafkaProducer, topic: &str, since: Instant) -> Option<
     }
 }
 
-fn check(output: &Output, found: Partitions) -> Result<(), String> {
+pub(super) fn check(output: &Output, found: Partitions) -> Result<(), String> {
     let topic = output.topic();
     match (found, output.partition()) {
         (Err(code), _) => {
@@ -157,32 +140,9 @@ fn check(output: &Output, found: Partitions) -> Result<(), String> {
 }
 
 /// Rejects topic names that cannot be sent at all. The broker validates the rest.
-fn check_name(topic: &str) -> Result<(), String> {
+pub(super) fn check_name(topic: &str) -> Result<(), String> {
     if !is_topic_name(topic) {
         return Err(format!("output topic {topic:?} is not a valid name"));
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_invalid_names_and_missing_partitions_are_rejected() {
-        let rejections = Rejections::default();
-        rejections
-            .0
-            .write()
-            .insert("two".to_owned(), Rejection { found: Ok(2), is_confirmed: false });
-        let delay = |topic: &str, at| rejections.retry_after(&Output::to(topic).with_partition(at));
-        assert_eq!(
-            [delay("two", 1), delay("other", 9), delay("two", 2)],
-            [None, None, Some(GRACE / 2)]
-        );
-        let check = |topic: &str, at| rejections.check(&Output::to(topic).with_partition(at));
-        assert_eq!((check("two", 1), check("other", 9)), (Ok(()), Ok(())));
-        assert_eq!(check("two", 2).unwrap_err(), "output topic \"two\" has no partition 2");
-        assert!(["", "a\0b", &"x".repeat(600)].iter().all(|name| check(name, 0).is_err()));
-    }
 }

@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::{Failure, Kind, PAUSE};
+use super::{Failure, Kind, PAUSE, TransactionalId};
 use crate::native::Code;
 
 const BACKOFF_MAX: Duration = Duration::from_secs(10);
@@ -35,14 +35,14 @@ impl Refusals {
 
     /// Describes repeated refusals. A single refusal is not reported, because a producer can be
     /// fenced while it starts.
-    pub(super) fn describe(&self, id: &str) -> Option<String> {
+    pub(super) fn describe(&self, id: &TransactionalId) -> Option<String> {
         let (code, text, _) = self.last.as_ref().filter(|_| self.count > 1)?;
         let remedy = match *code {
             Code::TRANSACTIONAL_ID_DENIED => {
-                format!("; it needs an ACL that allows Write on the TransactionalId {id:?}")
+                format!("; it needs an ACL that allows Write on {}", id.acl_resource())
             }
             _ => String::new(),
         };
-        Some(format!("cannot initialize the producer {id:?}: {text}{remedy}"))
+        Some(format!("cannot initialize the producer {:?}: {text}{remedy}", id.as_str()))
     }
 }

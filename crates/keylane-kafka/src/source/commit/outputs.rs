@@ -8,6 +8,7 @@ use keylane_source::{Commit, Committed, Output, OutputCheck, QueueId, Watermark}
 
 use super::Committer;
 use super::commits::{COMMIT_RETRY_DELAY, Pending, longest_metadata, report_commit};
+use crate::config::Topics;
 use crate::native::Partition;
 use crate::source::cluster::Cluster;
 use crate::source::context::Context;
@@ -26,7 +27,7 @@ pub(crate) struct Outgoing {
     thread: Transactions,
     output_max: usize,
     /// Commits that wait for the next transaction.
-    waiting: Vec<(Pending, Vec<Output>)>,
+    waiting: Vec<(Pending, Batch)>,
     /// The commits of the running transaction.
     running: Vec<Pending>,
     /// Commits whose outcome is unknown. Their outcome is looked up again soon.
@@ -36,6 +37,13 @@ pub(crate) struct Outgoing {
     age: u64,
     /// Why the running transaction is overdue, if it is.
     stall: Option<String>,
+}
+
+/// The outputs of one commit.
+#[derive(Debug)]
+struct Batch {
+    outputs: Vec<Output>,
+    bytes: usize,
 }
 
 /// A transaction that has had an error counts as overdue after this many ticks. The limit is short
@@ -158,7 +166,8 @@ impl Committer {
 
     pub(crate) fn enqueue_outputs(&mut self, pending: Pending, outputs: Vec<Output>) {
         if let Some(outgoing) = &mut self.outgoing {
-            outgoing.waiting.push((pending, outputs));
+            let bytes = outputs.iter().map(Output::size).sum();
+            outgoing.waiting.push((pending, Batch { outputs, bytes }));
         }
     }
 
@@ -182,8 +191,8 @@ impl Committer {
             return;
         }
         let (bytes_max, mut bytes) = (outgoing.thread.bytes_max(), 0);
-        let fitting = outgoing.waiting[..free].iter().take_while(|(_, outputs)| {
-            bytes += outputs.iter().map(Output::size).sum::<usize>();
+        let fitting = outgoing.waiting[..free].iter().take_while(|(_, batch)| {
+            bytes += batch.bytes;
             bytes <= bytes_max
         });
         let count = fitting.count().max(1);
@@ -198,17 +207,25 @@ impl Committer {
                 Err(&"the queue is no longer assigned to this member"),
             );
         }
-        let Some(group) = cx.client.group().filter(|_| !ours.is_empty()) else {
-            return ours.into_iter().for_each(|(pending, _)| {
-                report_commit(cx, cluster, pending.commit, Err(&"the client has no group"));
-            });
+        if ours.is_empty() {
+            return;
+        }
+        // librdkafka forgets its generation before it reports the partitions as lost. Nothing would
+        // fence a transaction that is sent in between.
+        let needs_membership = matches!(cx.options.topics, Topics::Subscribe(_));
+        let Some(group) = cx.client.group().filter(|group| !needs_membership || group.is_member())
+        else {
+            for (pending, _) in ours {
+                report_commit(cx, cluster, pending.commit, Err(&"this member has left the group"));
+            }
+            return;
         };
         let Some(outgoing) = &mut self.outgoing else { return };
-        let job = |(pending, outputs): (Pending, Vec<Output>)| {
+        let job = |(pending, Batch { outputs, bytes }): (Pending, Batch)| {
             let (commit, leader_epoch) = (pending.to_stored(), pending.leader_epoch);
             let has_offset = !cluster.is_deleted(commit.queue.topic());
             outgoing.running.push(pending);
-            Part { commit, leader_epoch, has_offset, outputs }
+            Part { commit, leader_epoch, has_offset, outputs, bytes }
         };
         let commits = ours.into_iter().map(job).collect();
         (outgoing.age, outgoing.stall) = (0, None);

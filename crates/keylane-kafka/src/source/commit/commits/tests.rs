@@ -1,6 +1,6 @@
 //! The commits of a source on the mock cluster.
 
-use keylane_source::{CommitTag, FetchLimits, Source, Watermark};
+use keylane_source::{CommitTag, FetchLimits, Output, Source, Watermark};
 use rdkafka::mocking::MockCluster;
 
 use super::*;
@@ -68,4 +68,23 @@ fn a_commit_that_becomes_overdue_during_a_reassignment_is_reported_after_it() {
     };
     assert!(!(0..20).any(|_| reports_in(Phase::LookingUp)), "the engine does not have it yet");
     assert!(reports_in(Phase::Open));
+}
+
+#[test]
+fn a_subscriber_without_a_generation_starts_no_transaction() {
+    let cluster = MockCluster::new(1).unwrap();
+    let builder = KafkaSource::builder(cluster.bootstrap_servers(), "g").subscribe(["t"]);
+    let mut source = builder.enable_outputs().build().unwrap();
+    let queue = QueueId::new("t", 0);
+    source.queues.insert(queue);
+    source.queues.get_mut(queue).unwrap().phase = Phase::Open;
+    let commit =
+        Commit { queue, watermark: Watermark::ZERO, metadata: String::new(), tag: CommitTag(1) };
+    source.transactions().unwrap().commit(commit, vec![Output::to("t")]);
+    source.send_requests(Instant::now());
+    let events: Vec<_> = source.outbox.drain().collect();
+    let [SourceEvent::CommitResult { result: Err(error), .. }] = &events[..] else {
+        panic!("{events:?}")
+    };
+    assert!(error.to_string().ends_with("this member has left the group"), "{error}");
 }

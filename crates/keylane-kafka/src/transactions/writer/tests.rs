@@ -1,6 +1,9 @@
-use keylane_source::{CommitTag, QueueId, Watermark};
+use std::time::Duration;
+
+use keylane_source::{Commit, CommitTag, QueueId, Watermark};
 use rdkafka::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::error::KafkaError;
 use rdkafka::mocking::{MockCluster, MockCoordinator};
 use rdkafka::producer::{BaseProducer, DefaultProducerContext, Producer};
 use rdkafka::types::RDKafkaApiKey::{
@@ -10,6 +13,7 @@ use rdkafka::types::RDKafkaRespErr;
 
 use super::*;
 use crate::native::{Client, list_at};
+use crate::transactions::{TransactionalId, Transactions};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -39,7 +43,8 @@ impl Setup {
         let producer = KafkaProducer::builder(servers)
             .set("socket.timeout.ms", "2000")
             .set("transaction.timeout.ms", "60000");
-        let transactions = Transactions::start(producer, "id".to_owned(), Arc::default()).unwrap();
+        let id = TransactionalId::named("id".to_owned());
+        let transactions = Transactions::start(producer, id, Arc::default()).unwrap();
         Self { transactions, consumer, owner }
     }
 
@@ -56,6 +61,7 @@ impl Setup {
             leader_epoch: None,
             has_offset: true,
             outputs: vec![Output::to("t")],
+            bytes: 0,
         }];
         self.transactions.begin(Job { group: self.consumer.group().unwrap(), commits });
     }
@@ -160,17 +166,8 @@ fn an_output_after_an_abort_is_not_taken_for_a_duplicate() {
 }
 
 fn writer(config: KafkaProducerBuilder) -> Writer {
-    Writer {
-        config,
-        id: "other".to_owned(),
-        activity: Arc::default(),
-        producer: None,
-        is_ready: false,
-        bytes_max: Arc::new(AtomicUsize::new(size::INITIAL)),
-        destinations: Destinations::default(),
-        refusals: Arc::default(),
-        is_closed: Arc::default(),
-    }
+    let shared = Shared::new(TransactionalId::named("other".to_owned()));
+    Writer::new(config, Arc::new(shared)).unwrap()
 }
 
 /// Whether a purge is reported before the refusal depends on timing, so the output fails beforehand.
@@ -183,7 +180,7 @@ fn a_stale_generation_is_not_blamed_on_an_output() {
         let producer = writer.config.clone().build().unwrap();
         let too_large = RDKafkaRespErr::RD_KAFKA_RESP_ERR_MSG_SIZE_TOO_LARGE;
         setup.cluster().request_errors(Produce, &[too_large]);
-        producer.send_in_transaction(Record::to("t")).unwrap();
+        producer.send_in_transaction(&[Output::to("t")]).unwrap();
         let start = Instant::now();
         while !producer.has_failure() {
             assert!(start.elapsed() < TIMEOUT, "the output did not fail");
@@ -210,6 +207,7 @@ fn a_stale_generation_ends_the_search_for_a_failed_output() {
         leader_epoch: None,
         has_offset,
         outputs: vec![Output::to("t")],
+        bytes: 0,
     };
     // The joint transaction fails for an output, and the first or second retry for its generation.
     setup
