@@ -75,6 +75,9 @@ enum Fault {
     CutOff(u64),
     /// The responses to this request arrive after their timeout, while the groups rebalance.
     DelayResponses(&'static str),
+    /// No output reaches its topic for longer than a transaction's timeout, while the groups
+    /// rebalance. Everything else works.
+    DestinationDown,
 }
 
 /// What the consumers do during a broker fault.
@@ -143,6 +146,20 @@ fn groups_survive_every_membership_fault() {
         faults.extend([Fault::FreezeMembers, Fault::KillMembers, Fault::Outage]);
     }
     faults.into_iter().for_each(|fault| apply(&mut run, fault));
+    run.finish();
+}
+
+#[test]
+fn outputs_survive_a_kill_a_cut_and_an_outage_of_their_destination() {
+    if !is_deep() {
+        return keylane_testkit::skipped!("KEYLANE_DEEP is not 1");
+    }
+    let Some(_cluster) = cluster::reserve() else { return };
+    let setups = [Eager, Cooperative, Kip848, StaticEager].map(Outputs);
+    let mut run = Run::start(&setups, Timing::SHORT, Duration::from_secs(45));
+    for fault in [Fault::DestinationDown, Fault::CutOff(7), Fault::KillMembers] {
+        apply(&mut run, fault);
+    }
     run.finish();
 }
 
@@ -246,6 +263,7 @@ fn apply(run: &mut Run, fault: Fault) {
         }
         Fault::CutOff(mask) => cut_off(run, mask, past_session),
         Fault::DelayResponses(request) => delay_responses(run, request),
+        Fault::DestinationDown => drop_outputs(run),
     }
     run.groups.iter().flat_map(Group::proxies).for_each(faults::Proxy::heal);
     run.recover();
@@ -276,6 +294,17 @@ fn delay_responses(run: &mut Run, request: &'static str) {
     }
     // Outlast the timeout of `JoinGroup`, the longest of any group request with short sessions.
     run.continue_for(Duration::from_secs(20));
+}
+
+fn drop_outputs(run: &mut Run) {
+    run.expect(Stalls::Unobservable);
+    for group in &mut run.groups {
+        group.join_or_leave();
+        for proxy in group.proxies() {
+            proxy.inject(Target::Every("Produce".to_owned()), faults::Fault::Drop);
+        }
+    }
+    run.continue_for(Duration::from_secs(15));
 }
 
 fn act(run: &mut Run, meanwhile: Meanwhile) {

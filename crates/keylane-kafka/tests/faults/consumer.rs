@@ -139,7 +139,7 @@ impl Options<'_> {
             producer = producer.set("connections.max.idle.ms", "0");
         }
         if let Setup::Outputs(_) | Setup::LargeOutputs(_) = setup {
-            source = source.outputs(producer.clone(), format!("{}-{}", self.group, self.member));
+            source = source.outputs(producer.clone(), ""); // The id is generated.
         }
         let mut builder =
             Consumer::builder(source.build().unwrap()).shards(SHARDS).start_from(self.from);

@@ -245,6 +245,26 @@ fn outputs_need_write_on_their_topic_and_transactional_id() {
 }
 
 #[test]
+fn a_generated_transactional_id_needs_write_on_the_groups_prefix() {
+    for_each(&[Protocol::Classic, Protocol::Assign], |user, protocol| {
+        user.allow_consuming();
+        user.allow(Write, Topic, &user.sink);
+        user.broker.fill(0, 0..3);
+        let topic = user.sink.clone();
+        let listener = listen::each(move |_, _| Ok(Outcome::DoneWith(vec![Output::to(&topic)])));
+        let source = source(user, protocol).enable_outputs().build().unwrap();
+        let consumer = Consumer::builder(source).shards(1).start(listener).unwrap();
+        let prefix = format!("{}-", user.group);
+        let acl = needs("Write", "TransactionalId prefix", &prefix);
+        crate::observed::wait_for_problem(&consumer, &[&acl]);
+        user.allow_prefix(Write, TransactionalId, &prefix);
+        let reader = KafkaSource::builder(&user.broker.servers, "reader").assign([(&user.sink, 0)]);
+        Member::new(reader).until("the outputs are stored", |reader| reader.count() == 3);
+        assert!(consumer.stop(STOP).unwrap().all_committed());
+    });
+}
+
+#[test]
 fn a_redrive_needs_read_on_the_letters_and_write_on_their_origin() {
     for_each(&[None, Some(false), Some(true)], |user, may_describe| {
         let producer = user.broker.producer();

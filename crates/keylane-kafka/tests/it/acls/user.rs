@@ -32,6 +32,8 @@ pub(super) enum Operation {
 const CREATE_ACLS: u8 = 30;
 const DESCRIBE_ACLS: u8 = 29;
 const DELETE_ACLS: u8 = 31;
+const LITERAL: u8 = 3;
+const PREFIXED: u8 = 4;
 /// The length of an array with one element.
 const ONE: [u8; 4] = 1_i32.to_be_bytes();
 
@@ -87,8 +89,16 @@ impl User {
 
     /// Returns once the broker applies the ACL.
     pub(super) fn allow(&self, operation: Operation, resource: Resource, name: &str) {
-        let (literal, allow) = (3, 3);
-        let resource = [&[resource as u8][..], &string(name), &[literal]].concat();
+        self.allow_pattern(operation, resource, name, LITERAL);
+    }
+
+    pub(super) fn allow_prefix(&self, operation: Operation, resource: Resource, prefix: &str) {
+        self.allow_pattern(operation, resource, prefix, PREFIXED);
+    }
+
+    fn allow_pattern(&self, operation: Operation, resource: Resource, name: &str, pattern: u8) {
+        let allow = 3;
+        let resource = [&[resource as u8][..], &string(name), &[pattern]].concat();
         let entry = [string(&self.principal), string("*"), vec![operation as u8, allow]].concat();
         let acl = [resource, entry].concat();
         self.request(CREATE_ACLS, &[&ONE[..], &acl].concat());

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use keylane::{Consumer, Exhausted, FailurePolicy, Outcome, listen};
-use keylane_kafka::{KafkaProducer, KafkaSource, KafkaSourceBuilder};
+use keylane_kafka::{KafkaSource, KafkaSourceBuilder};
 use keylane_source::{Message, Output, QueueId};
 use keylane_testkit::members::{Member, Members};
 use rdkafka::ClientConfig;
@@ -18,6 +18,7 @@ use crate::member::Member as Reader;
 use crate::real_broker::{Broker, LOOKS_SOON};
 
 mod control;
+mod refused;
 mod stuck_key;
 
 const PARTITIONS: u32 = 4;
@@ -35,9 +36,13 @@ pub(super) struct Flow {
 
 impl Flow {
     pub(super) fn new(test: &str) -> Option<Self> {
+        Self::with_output_settings(test, &[])
+    }
+
+    fn with_output_settings(test: &str, settings: &[(&str, &str)]) -> Option<Self> {
         let partitions = i32::try_from(PARTITIONS).unwrap();
         let stage = Stage::new(test, partitions, &[])?;
-        let outputs = Broker::with_topic(&format!("{test}-outputs"), partitions, &[])?;
+        let outputs = Broker::with_topic(&format!("{test}-outputs"), partitions, settings)?;
         Some(Self { stage, outputs })
     }
 
@@ -70,7 +75,7 @@ impl Flow {
         // A restarted broker may wait for lost members for up to `max.poll.interval.ms`.
         let source = broker.source().set("session.timeout.ms", "10000");
         let source = source.set("max.poll.interval.ms", "30000");
-        let consumer = pass_on(source, &broker.servers, id, &self.outputs.topic);
+        let consumer = pass_on(source.set("transactional.id", id), &self.outputs.topic);
         let mut filler = Filler::new(&self.stage, PARTITIONS, KEYS);
         if times > 10 {
             // The consumer runs only briefly between disturbances, and must not fall far behind.
@@ -130,9 +135,8 @@ fn copy(message: &Message, topic: &str) -> Outcome {
 }
 
 /// Starts a consumer that copies each message to the output topic. Some attempts fail.
-fn pass_on(source: KafkaSourceBuilder, servers: &str, id: &str, outputs: &str) -> Consumer {
-    let producer = KafkaProducer::builder(servers).set(LOOKS_SOON.0, LOOKS_SOON.1);
-    let source = source.outputs(producer, id).build().unwrap();
+fn pass_on(source: KafkaSourceBuilder, outputs: &str) -> Consumer {
+    let source = source.set(LOOKS_SOON.0, LOOKS_SOON.1).enable_outputs().build().unwrap();
     let outputs = outputs.to_owned();
     let listener = listen::each(move |message: &Message, context| {
         match (message.offset().get() + u64::from(context.attempt())) % 50 {
@@ -179,7 +183,48 @@ fn a_member() {
     };
     let partition = member.id.0 % PARTITIONS;
     let source = KafkaSource::builder(servers, topic).assign([(topic, partition)]);
-    let consumer = pass_on(source, servers, &format!("{topic}-{partition}"), outputs);
+    let consumer = pass_on(source, outputs);
+    member.wait();
+    consumer.stop(STOP).unwrap();
+}
+
+/// No successor shares a killed member's transactional id, so an open transaction has to time out.
+#[test]
+fn each_output_is_stored_once_while_subscribers_are_killed() {
+    let Some(flow) = Flow::new("killed-subscribers") else { return };
+    let folder = tempfile::tempdir().unwrap();
+    let broker = &flow.stage.broker;
+    let spec = format!("{};{};{}", broker.servers, broker.topic, flow.outputs.topic);
+    let journal = folder.path().join("journal");
+    let mut members = Members::new("engine::outputs::a_subscriber", &spec, &journal).unwrap();
+    let mut filler = Filler::new(&flow.stage, PARTITIONS, KEYS);
+    under_load(&mut filler, || {
+        let mut running = vec![members.join().unwrap(), members.join().unwrap()];
+        flow.until_more(0..PARTITIONS);
+        // Each kill takes a session timeout or a transaction timeout.
+        for _ in 0..kills(8).div_ceil(4) {
+            members.kill(running.remove(0)).unwrap();
+            running.push(members.join().unwrap());
+            flow.until_more(0..PARTITIONS);
+        }
+    });
+    flow.verdict(filler.sent);
+}
+
+/// Not a test: the entry point of a member process.
+#[test]
+fn a_subscriber() {
+    let Some(member) = Member::of_this_process() else { return };
+    let [servers, topic, outputs] = member.spec.split(';').collect::<Vec<_>>()[..] else {
+        panic!("{}", member.spec)
+    };
+    // The session ends first, so the next owner finds the killed member's offsets still pending.
+    let source = KafkaSource::builder(servers, topic)
+        .subscribe([topic])
+        .set("session.timeout.ms", "3000")
+        .set("heartbeat.interval.ms", "200")
+        .set("transaction.timeout.ms", "5000");
+    let consumer = pass_on(source, outputs);
     member.wait();
     consumer.stop(STOP).unwrap();
 }
@@ -187,15 +232,12 @@ fn a_member() {
 #[test]
 fn each_output_is_stored_once_while_a_group_is_rebalanced() {
     let Some(flow) = Flow::new("rebalanced") else { return };
-    let join = |nth: usize| {
-        let (servers, id) = (&flow.stage.broker.servers, format!("{}-{nth}", flow.outputs.topic));
-        pass_on(flow.stage.broker.source(), servers, &id, &flow.outputs.topic)
-    };
+    let join = || pass_on(flow.stage.broker.source(), &flow.outputs.topic);
     let mut filler = Filler::new(&flow.stage, PARTITIONS, KEYS);
     let members = under_load(&mut filler, || {
-        let mut members = vec![join(0)];
-        for nth in 1..=kills(4) / 2 {
-            members.push(join(nth));
+        let mut members = vec![join()];
+        for _ in 0..kills(4) / 2 {
+            members.push(join());
             flow.until_more(0..PARTITIONS);
             members.remove(0).stop(STOP).unwrap();
             flow.until_more(0..PARTITIONS);
@@ -222,7 +264,7 @@ fn an_output_that_is_too_large_fails_its_message_alone() {
     let is_too_large = |n: &u64| n % 4 == 1;
     let Some(flow) = Flow::new("too-large") else { return };
     let (broker, outputs) = (&flow.stage.broker, flow.outputs.topic.clone());
-    let source = broker.source().outputs(KafkaProducer::builder(&broker.servers), &outputs);
+    let source = broker.source().enable_outputs();
     let listener = listen::each(move |message: &Message, _| {
         let payload = message.payload_bytes().unwrap().clone();
         let n: u64 = str::from_utf8(&payload).unwrap().parse().unwrap();
