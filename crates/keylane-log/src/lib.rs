@@ -68,6 +68,7 @@ mod lock;
 mod log;
 mod open;
 mod options;
+mod outputs;
 mod shared;
 
 // Producing and consuming records.

@@ -25,8 +25,8 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use keylane_source::{
-    Commit, Emptied, EndOffset, FetchLimits, Message, QueueId, ResetCause, SeekTo, Source,
-    SourceError, SourceEvent, SourceStatus, SourceWaker,
+    Commit, Emptied, EndOffset, FetchLimits, Message, OutputBatch, OutputCheck, OutputSink,
+    QueueId, ResetCause, SeekTo, Source, SourceError, SourceEvent, SourceStatus, SourceWaker,
 };
 
 use crate::Error;
@@ -36,6 +36,7 @@ use crate::error::Kind;
 use crate::groups::in_use;
 use crate::inbox::{Inbox, Notifications};
 use crate::inspect::at;
+use crate::outputs::{Destinations, OUTPUT_MAX, OutputWriter};
 use crate::shared::{Core, Shared};
 use crate::state;
 use crate::store::Change;
@@ -52,6 +53,9 @@ const METADATA_BYTES_MAX: usize = 64 << 10;
 ///
 /// The log's background thread writes commits. An acknowledged commit is as durable as a record:
 /// see [`Fsync`](crate::Fsync). Any watermark is accepted, even one below the previous commit.
+///
+/// A listener's outputs go to other topics of the same log, at least once and before their messages
+/// are committed.
 ///
 /// [`Log::source`]: crate::Log::source
 #[derive(Debug)]
@@ -73,6 +77,7 @@ pub struct LogSource {
     closed: bool,
     /// Recycled message vectors, which later fetches reuse.
     emptied: Emptied,
+    outputs: OutputWriter,
 }
 
 #[derive(Debug)]
@@ -148,6 +153,7 @@ impl LogSource {
             cached_bytes: 0,
             closed: false,
             emptied: Emptied::default(),
+            outputs: OutputWriter::default(),
         };
         topic.subscribers.lock().push(inbox);
         // Wait for any commits that an earlier consumer of the group has left pending.
@@ -422,6 +428,10 @@ impl Source for LogSource {
         SourceWaker::new(move || inbox.wake())
     }
 
+    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
+        Some(self)
+    }
+
     fn recycle(&mut self, emptied: Vec<Message>) {
         self.emptied.put(emptied);
     }
@@ -447,6 +457,21 @@ impl Source for LogSource {
              {timeout:?}",
             self.topic.name, self.group, self.pending_requests
         )))
+    }
+}
+
+impl OutputSink for LogSource {
+    fn output_max(&self) -> usize {
+        OUTPUT_MAX
+    }
+
+    fn output_check(&mut self) -> Option<Arc<dyn OutputCheck>> {
+        Some(Arc::new(Destinations(Arc::downgrade(&self.shared.core))))
+    }
+
+    fn send(&mut self, batch: OutputBatch) {
+        self.pending_requests += 1;
+        self.outputs.send(batch, &self.shared, &self.inbox);
     }
 }
 

@@ -47,6 +47,7 @@ pub(crate) use send::PRODUCER_GROUP;
 pub use send::{Durability, Receipt, Sent};
 use stream::Security;
 pub(crate) use transfers::Transfers;
+pub(crate) use waiting::ROUTE_AGE_MAX;
 
 /// A RocketMQ client for creating topics, sending messages and managing offsets.
 ///
@@ -181,12 +182,39 @@ impl Client {
         let name_servers = parse_name_servers(&name_servers)?;
         access.start(timeout)?;
         let security = Security::new(&access)?;
+        Ok(Self::with_parts(name_servers, Arc::new(access), security, timeout, listen))
+    }
+
+    /// Returns a client with the same settings, and with connections and routes of its own.
+    pub(crate) fn sibling(&self) -> Self {
+        let Inner { name_servers, access, security, timeout, .. } = &*self.0;
+        let listen = Arc::new(NoopListener);
+        Self::with_parts(
+            name_servers.clone(),
+            Arc::clone(access),
+            security.clone(),
+            *timeout,
+            listen,
+        )
+    }
+
+    pub(crate) fn timeout(&self) -> Duration {
+        self.0.timeout
+    }
+
+    fn with_parts(
+        name_servers: Vec<String>,
+        access: Arc<Access>,
+        security: Security,
+        timeout: Duration,
+        listen: Arc<dyn LinkListener>,
+    ) -> Self {
         let (alive, threads) = ThreadGuard::new();
-        Ok(Self(Arc::new(Inner {
+        Self(Arc::new(Inner {
             name_servers,
             preferred: AtomicUsize::new(0),
             timeout,
-            access: Arc::new(access),
+            access,
             security,
             denials: Arc::default(),
             listen,
@@ -198,7 +226,7 @@ impl Client {
             is_proxied: AtomicBool::new(false),
             alive: Mutex::new(Some(alive)),
             threads,
-        })))
+        }))
     }
 
     /// Sends a request to an address without blocking. `reply` runs on one of the connection's

@@ -20,6 +20,8 @@ use writer::{Destination, Pending, WAITING_MAX, Writer};
 mod undurable;
 mod writer;
 
+pub(crate) use undurable::Undurable;
+
 /// The property that says why a message was dead-lettered.
 const REASON: &str = "keylane.reason";
 /// The property that marks a dead letter whose message had no body.

@@ -64,6 +64,7 @@ mod filter;
 pub mod fuzz;
 mod key;
 mod outgoing;
+mod outputs;
 #[doc(hidden)]
 pub mod service;
 mod source;

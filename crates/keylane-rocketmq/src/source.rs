@@ -30,11 +30,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
-use keylane_source::{FetchLimits, QueueId, SourceError, SourceEvent};
+use keylane_source::{FetchLimits, QueueId, SourceError, SourceEvent, SourceWaker};
 
 use crate::channel::receive;
 use crate::client::{Client, now_ms};
 use crate::key::QueueOrder;
+use crate::outputs::Outputs;
 use crate::trace::{Trace, TraceCounters};
 use crate::{Config, Error};
 use fetch::Fetcher;
@@ -81,6 +82,9 @@ mod status;
 /// carries the broker's id for it in the header `keylane.message_id`. The producer's flag, unless
 /// it is zero, is in the header `keylane.flag`.
 ///
+/// A listener's outputs are stored at least once, in the queue that [`Client::send_sharded`] selects
+/// for their key.
+///
 /// Only masters are read. While a broker has none, its queues stall and report a problem.
 pub struct RocketMqSource {
     member: Box<Member>,
@@ -89,6 +93,7 @@ pub struct RocketMqSource {
     order: Option<Arc<QueueOrder>>,
     queue_keys: QueueKeyWatch,
     filters: FilterWatch,
+    outputs: Box<Outputs>,
 }
 
 pub(crate) struct Member {
@@ -185,7 +190,8 @@ impl RocketMqSource {
             errors: VecDeque::new(),
             closing: false,
         };
-        Ok(Self { member: Box::new(member), handover: None, order, queue_keys, filters })
+        let outputs = Box::new(Outputs::new(member.client.sibling(), member.source_waker()));
+        Ok(Self { member: Box::new(member), handover: None, order, queue_keys, filters, outputs })
     }
 
     /// Returns this member's client id.
@@ -277,6 +283,11 @@ impl Member {
             Some(self.fetcher.next_due()),
         ];
         timers.into_iter().flatten().min()
+    }
+
+    fn source_waker(&self) -> SourceWaker {
+        let waker = self.waker.clone();
+        SourceWaker::new(move || waker.wake())
     }
 
     fn next_generation(&mut self) -> Generation {

@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use crate::{
-    Commit, LockReply, LockTag, Message, Offset, Position, QueueId, SourceError, Watermark,
+    Commit, LockReply, LockTag, Message, Offset, Position, QueueId, SourceError, Unsent, Watermark,
 };
 
 /// An event of one queue. A source reports events in the order in which they happened.
@@ -11,7 +11,8 @@ use crate::{
 /// A queue's lifecycle: `Assigned`, then (after the engine's [`seek`](crate::Source::seek)) any
 /// number of `Fetched`, `Reset`, `QueueError`; then `Revoking` until the engine
 /// [releases](crate::Source::release) it, or `Lost` at any moment. No event of a queue comes before
-/// its `Assigned` or after its release or `Lost`, except `CommitResult`, which may be late.
+/// its `Assigned` or after its release or `Lost`, except `CommitResult` and `OutputsSent`, which may
+/// be late.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum SourceEvent {
@@ -66,6 +67,13 @@ pub enum SourceEvent {
         commit: Commit,
         /// Whether the broker has stored the commit.
         result: Result<(), SourceError>,
+    },
+    /// The result of [`OutputSink::send`](crate::OutputSink::send).
+    OutputsSent {
+        /// The batch's queue.
+        queue: QueueId,
+        /// Whether the broker has stored all outputs of the batch.
+        result: Result<(), Unsent>,
     },
     /// The response to a call of [`QueueLocks`](crate::QueueLocks), or an unsolicited loss of a
     /// lock.
@@ -139,6 +147,7 @@ impl SourceEvent {
             | Self::Revoking { queue }
             | Self::Lost { queue }
             | Self::Reset { queue, .. }
+            | Self::OutputsSent { queue, .. }
             | Self::Lock { queue, .. }
             | Self::QueueStatus { queue, .. }
             | Self::Lease { queue, .. }

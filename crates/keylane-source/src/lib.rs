@@ -62,6 +62,7 @@ mod order;
 #[doc(hidden)]
 pub mod origin;
 mod output;
+mod output_sink;
 mod position;
 mod queue;
 pub mod redrive;
@@ -84,6 +85,7 @@ pub use lock::{LockReply, LockTag, QueueLocks};
 pub use message::{Message, MessageParts};
 pub use order::{DefaultOrder, Lane};
 pub use output::{Output, OutputCheck, Transactions};
+pub use output_sink::{OutputBatch, OutputSink, Unsent};
 pub use position::{Offset, Position, Watermark};
 pub use queue::QueueId;
 pub use source::{

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::{
-    DefaultOrder, Message, MessageTracer, Position, QueueId, QueueLocks, SourceError, SourceEvent,
-    Transactions, Watermark,
+    DefaultOrder, Message, MessageTracer, OutputSink, Position, QueueId, QueueLocks, SourceError,
+    SourceEvent, Transactions, Watermark,
 };
 
 /// The engine's interface to a message broker.
@@ -211,6 +211,13 @@ pub trait Source: Send {
         None
     }
 
+    /// Returns the interface that stores a listener's outputs at least once, before their messages
+    /// are committed. It is used only if the source has no [transactions](Self::transactions).
+    /// Default: `None`.
+    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
+        None
+    }
+
     /// Returns an observer of listener calls, if the broker records which messages were consumed.
     /// The engine calls this once, before the first poll. Default: `None`.
     fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
@@ -323,6 +330,9 @@ impl<S: Source + ?Sized> Source for Box<S> {
     }
     fn transactions(&mut self) -> Option<&mut dyn Transactions> {
         (**self).transactions()
+    }
+    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
+        (**self).output_sink()
     }
     fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
         (**self).tracer()

@@ -5,7 +5,7 @@
 //! | --- | --- | --- |
 //! | [`script`] | a scripted source with fault injection | test a consumer |
 //! | [`dead_letters`] | a dead-letter sink in memory | assert what was dead-lettered |
-//! | [`outputs`] | outputs in memory, for a source without transactions | assert what a listener has produced |
+//! | [`outputs`] | outputs in memory, with or without transactions | assert what a listener has produced |
 //! | [`wait`] | blocking and async waits for a condition | test under `#[tokio::test]` |
 //! | [`recorder`] | an event recorder and its verdict | check that every guarantee held |
 //! | [`guarantee`] | a checker per guarantee | feed them your own events |

@@ -5,17 +5,33 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keylane_source::{
-    Commit, FetchLimits, Message, MessageTracer, Output, Position, QueueId, QueueLocks, SeekTo,
-    Source, SourceError, SourceEvent, SourceStatus, SourceWaker, Transactions,
+    Commit, FetchLimits, Message, MessageTracer, Output, OutputBatch, OutputSink, Position,
+    QueueId, QueueLocks, SeekTo, Source, SourceError, SourceEvent, SourceStatus, SourceWaker,
+    Transactions, Unsent,
 };
 use parking_lot::Mutex;
 
 /// The maximum size of an output in bytes, equal to a Kafka source's default.
 const OUTPUT_MAX: usize = 1_000_000;
 
-/// Stores outputs when the commit that carries them succeeds. Clones share the outputs.
+/// Stores a listener's outputs in memory. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct MemoryOutputs(Arc<Mutex<Vec<Output>>>);
+pub struct MemoryOutputs(Arc<Mutex<Store>>);
+
+#[derive(Debug, Default)]
+struct Store {
+    outputs: Vec<Output>,
+    /// The response to batches. `None` if they are stored.
+    outage: Option<Outage>,
+    batches: usize,
+    wakers: Vec<SourceWaker>,
+}
+
+#[derive(Debug, Clone)]
+enum Outage {
+    Silent,
+    Failing(SourceError),
+}
 
 impl MemoryOutputs {
     /// Creates an empty store.
@@ -23,38 +39,102 @@ impl MemoryOutputs {
         Self::default()
     }
 
-    /// Adds transactions to a source that has none, such as a [script](crate::script).
+    /// Adds Kafka's outputs to a source, such as a [script](crate::script): they are stored exactly
+    /// once, when the commit that covers their message succeeds.
     pub fn on<S: Source>(&self, source: S) -> impl Source + use<S> {
-        Transactional { source, stored: self.clone(), pending: HashMap::new() }
+        self.wrap(source, true)
     }
 
-    /// Returns the committed outputs, in the order of their commits.
+    /// Adds the outputs of RocketMQ and the embedded log to a source: they are stored at least
+    /// once, before their message is committed.
+    pub fn at_least_once_on<S: Source>(&self, source: S) -> impl Source + use<S> {
+        self.wrap(source, false)
+    }
+
+    fn wrap<S: Source>(&self, source: S, is_transactional: bool) -> Storing<S> {
+        self.0.lock().wakers.push(source.waker());
+        let stored = self.clone();
+        Storing { source, stored, is_transactional, pending: HashMap::new(), batches: Vec::new() }
+    }
+
+    /// Returns the stored outputs, in the order in which they were stored.
     pub fn outputs(&self) -> Vec<Output> {
-        self.0.lock().clone()
+        self.0.lock().outputs.clone()
     }
-}
 
-struct Transactional<S> {
-    source: S,
-    stored: MemoryOutputs,
-    /// The outputs of the commits in flight, by queue and tag.
-    pending: HashMap<(QueueId, u64), Vec<Output>>,
-}
+    /// Returns how many batches [`at_least_once_on`](Self::at_least_once_on) has received,
+    /// including those that have failed or wait.
+    pub fn batches(&self) -> usize {
+        self.0.lock().batches
+    }
 
-impl<S> Transactional<S> {
-    fn settle(&mut self, events: &[SourceEvent]) {
-        for event in events {
-            if let SourceEvent::CommitResult { commit, result } = event
-                && let Some(outputs) = self.pending.remove(&(commit.queue, commit.tag.0))
-                && result.is_ok()
-            {
-                self.stored.0.lock().extend(outputs);
-            }
+    /// Fails those batches with this error, until [`come_back`](Self::come_back).
+    pub fn go_away(&self, error: &SourceError) {
+        self.set_outage(Some(Outage::Failing(error.clone())));
+    }
+
+    /// Leaves those batches without a response, until [`come_back`](Self::come_back).
+    pub fn hold(&self) {
+        self.set_outage(Some(Outage::Silent));
+    }
+
+    /// Stores batches again, including those that are held.
+    pub fn come_back(&self) {
+        self.set_outage(None);
+    }
+
+    fn set_outage(&self, outage: Option<Outage>) {
+        let mut store = self.0.lock();
+        store.outage = outage;
+        let wakers = store.wakers.clone();
+        drop(store);
+        for waker in wakers {
+            waker.wake();
         }
     }
 }
 
-impl<S: Source> Transactions for Transactional<S> {
+struct Storing<S> {
+    source: S,
+    stored: MemoryOutputs,
+    is_transactional: bool,
+    /// The outputs of the commits in flight, by queue and tag.
+    pending: HashMap<(QueueId, u64), Vec<Output>>,
+    batches: Vec<OutputBatch>,
+}
+
+impl<S> Storing<S> {
+    /// Stores the outputs of the commits among the events from index `first` on, and responds to
+    /// the batches.
+    fn settle(&mut self, events: &mut Vec<SourceEvent>, first: usize) {
+        let mut store = self.stored.0.lock();
+        for event in &events[first..] {
+            if let SourceEvent::CommitResult { commit, result } = event
+                && let Some(outputs) = self.pending.remove(&(commit.queue, commit.tag.0))
+                && result.is_ok()
+            {
+                store.outputs.extend(outputs);
+            }
+        }
+        let error = match &store.outage {
+            Some(Outage::Silent) => return,
+            Some(Outage::Failing(error)) => Some(error.clone()),
+            None => None,
+        };
+        for batch in self.batches.drain(..) {
+            let queue = batch.queue;
+            let result = if let Some(error) = &error {
+                Err(Unsent::all(batch, error.clone()))
+            } else {
+                store.outputs.extend(batch.outputs);
+                Ok(())
+            };
+            events.push(SourceEvent::OutputsSent { queue, result });
+        }
+    }
+}
+
+impl<S: Source> Transactions for Storing<S> {
     fn output_max(&self) -> usize {
         OUTPUT_MAX
     }
@@ -65,8 +145,20 @@ impl<S: Source> Transactions for Transactional<S> {
     }
 }
 
+impl<S: Source> OutputSink for Storing<S> {
+    fn output_max(&self) -> usize {
+        OUTPUT_MAX
+    }
+
+    fn send(&mut self, batch: OutputBatch) {
+        self.stored.0.lock().batches += 1;
+        self.batches.push(batch);
+        self.source.waker().wake();
+    }
+}
+
 #[deny(clippy::missing_trait_methods, reason = "a default would hide the source's own method")]
-impl<S: Source> Source for Transactional<S> {
+impl<S: Source> Source for Storing<S> {
     fn poll(
         &mut self,
         limits: FetchLimits,
@@ -75,7 +167,7 @@ impl<S: Source> Source for Transactional<S> {
     ) -> Result<(), SourceError> {
         let before = events.len();
         let polled = self.source.poll(limits, wait, events);
-        self.settle(&events[before..]);
+        self.settle(events, before);
         polled
     }
 
@@ -180,7 +272,11 @@ impl<S: Source> Source for Transactional<S> {
     }
 
     fn transactions(&mut self) -> Option<&mut dyn Transactions> {
-        Some(self)
+        self.is_transactional.then_some(self)
+    }
+
+    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
+        (!self.is_transactional).then_some(self)
     }
 
     fn close(
@@ -190,7 +286,7 @@ impl<S: Source> Source for Transactional<S> {
     ) -> Result<(), SourceError> {
         let before = events.len();
         let closed = self.source.close(timeout, events);
-        self.settle(&events[before..]);
+        self.settle(events, before);
         closed
     }
 }

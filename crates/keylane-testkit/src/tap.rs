@@ -312,6 +312,10 @@ impl<S: Source, T: Tap> Source for Tapped<S, T> {
         Some(&mut self.0)
     }
 
+    fn output_sink(&mut self) -> Option<&mut dyn keylane_source::OutputSink> {
+        self.0.source.output_sink()
+    }
+
     fn close(
         &mut self,
         timeout: Duration,

@@ -31,6 +31,10 @@ pub use rules::{Effect, Rule, Subject, Until};
 pub use tenants::{Limits, Tenants};
 pub use topics::IndependentTopic;
 
+/// The default time between two transactions while outputs wait. With the transaction itself, an
+/// output is then readable within 200 ms. Each transaction costs the broker several writes.
+const TRANSACTION_INTERVAL: Duration = Duration::from_millis(80);
+
 pub(crate) type IsBarrier = Arc<dyn Fn(&Message) -> bool + Send + Sync>;
 pub(crate) type IsState = Arc<dyn Fn(&Message) -> bool + Send + Sync>;
 pub(crate) type IsDecodable = Arc<dyn Fn(&Message) -> bool + Send + Sync>;
@@ -162,6 +166,8 @@ pub(crate) struct Config {
     pub(crate) batch_distinct_keys: bool,
     pub(crate) stop_at_end: bool,
     pub(crate) commit_interval: Duration,
+    /// The time between two transactions while outputs wait. `None` if that is `commit_interval`.
+    pub(crate) transaction_interval: Option<Duration>,
     pub(crate) commit_count: Option<u64>,
     /// The start position, or `None` for the source's default.
     pub(crate) start_from: Option<StartFrom>,
@@ -181,6 +187,8 @@ pub(crate) struct Config {
     pub(crate) default_order: Option<Arc<dyn keylane_source::DefaultOrder>>,
     /// Whether the default order's queue lanes apply although `order_by` is set.
     pub(crate) keeps_queue_lanes: bool,
+    /// Whether commit metadata ignores `default_order`: see `adopt_default_order`.
+    pub(crate) lists_own_keys: bool,
     pub(crate) route_threads: Option<usize>,
     pub(crate) barrier: Option<IsBarrier>,
     pub(crate) newest_per_key: Option<IsState>,
@@ -237,6 +245,7 @@ impl Default for Config {
             batch_distinct_keys: false,
             stop_at_end: false,
             commit_interval: Duration::from_secs(1),
+            transaction_interval: Some(TRANSACTION_INTERVAL),
             commit_count: None,
             start_from: None,
             out_of_range: OutOfRange::default(),
@@ -250,6 +259,7 @@ impl Default for Config {
             former_order_by: None,
             default_order: None,
             keeps_queue_lanes: false,
+            lists_own_keys: false,
             route_threads: None,
             barrier: None,
             newest_per_key: None,

@@ -315,6 +315,10 @@ impl<S: Source> Source for Delayed<S> {
         self.source.transactions()
     }
 
+    fn output_sink(&mut self) -> Option<&mut dyn keylane_source::OutputSink> {
+        self.source.output_sink()
+    }
+
     fn close(
         &mut self,
         timeout: Duration,

@@ -25,11 +25,11 @@ pub enum Outcome {
     /// The message is finished, so its effects must be durable. It also counts as proof that the
     /// downstream service works: return [`Skip`](Self::Skip) for a message that you ignore.
     Done,
-    /// The message is finished and has produced these messages. The source stores them together
-    /// with its offset: exactly once, or not at all if the message is redelivered.
+    /// The message is finished and has produced these *outputs*, which the source stores in order
+    /// per key. No commit covers the message without them.
     ///
-    /// Needs a source with transactions, such as Kafka's with outputs switched on. With any other
-    /// source, this is a failed attempt.
+    /// RocketMQ and the embedded log store each output at least once. Kafka stores it exactly once,
+    /// and needs `enable_outputs`. With a source that stores none, the consumer stops.
     DoneWith(Vec<Output>),
     /// The attempt failed. The message is redelivered after the delay of the failure policy, and
     /// later messages of its key wait.

@@ -28,7 +28,9 @@ const USUAL: Selection = &[
     "durability::real_broker",
     "strict::real_broker",
     "reused_offsets::real_broker",
+    "outputs::real_broker_with",
     COPIES,
+    OUTPUTS,
     METADATA,
 ];
 
@@ -41,10 +43,12 @@ const TOPOLOGY: Selection = &[
     "engine::restarts::",
     HANDOVER,
     COPIES,
+    OUTPUTS,
     METADATA,
 ];
 /// Tests of dead letters and redrives, for topics of every message type.
 const COPIES: &str = "copies::real_broker";
+const OUTPUTS: &str = "outputs::real_broker_stores";
 const METADATA: &str = "state_topic::real_broker";
 const HANDOVER: &str = "engine::handover::";
 
@@ -65,6 +69,7 @@ const PROXY_SAMPLE: Selection = &[
     "differential::a_sql_filter",
     HANDOVER,
     COPIES,
+    OUTPUTS,
     METADATA,
 ];
 

@@ -148,6 +148,12 @@ impl Source for LogTopicsSource {
         SourceWaker::new(move || inbox.wake())
     }
 
+    /// Always returns the same source, so that all outputs share one thread and its syncs.
+    fn output_sink(&mut self) -> Option<&mut dyn keylane_source::OutputSink> {
+        let writer = self.sources.iter_mut().min_by_key(|source| source.topic.number)?;
+        Some(writer)
+    }
+
     fn recycle(&mut self, emptied: Vec<Message>) {
         self.sources[0].recycle(emptied);
     }

@@ -254,14 +254,14 @@ impl Writer {
     fn write(&mut self, bytes: &[u8]) {
         let Some((_, stream)) = &mut self.stream else { return };
         if let Err(error) = stream.write_all(bytes) {
-            self.hang_up(&Error::unreachable(format!("{}: {error}", self.shared.address)));
+            self.abort(&Error::unreachable(format!("{}: {error}", self.shared.address)));
         }
     }
 
     fn flush(&mut self) {
         let Some((_, stream)) = &mut self.stream else { return };
         if let Err(error) = stream.flush() {
-            self.hang_up(&Error::unreachable(format!("{}: {error}", self.shared.address)));
+            self.abort(&Error::unreachable(format!("{}: {error}", self.shared.address)));
         }
     }
 
@@ -274,7 +274,7 @@ impl Writer {
             call.reply.complete(Err(Error::timeout(error).context(&self.shared.address)));
         }
         if silent {
-            self.hang_up(&Error::unreachable(format!(
+            self.abort(&Error::unreachable(format!(
                 "{}: connection closed after a request timed out",
                 self.shared.address
             )));
@@ -313,6 +313,14 @@ impl Writer {
 
     fn hung_up(&self) -> Error {
         Error::unreachable(format!("{} closed the connection", self.shared.address))
+    }
+
+    /// Closes a connection that has failed, so that its requests cannot arrive later.
+    fn abort(&mut self, error: &Error) {
+        if let Some((_, stream)) = &self.stream {
+            stream.get_ref().discard_on_close();
+        }
+        self.hang_up(error);
     }
 
     fn hang_up(&mut self, error: &Error) {

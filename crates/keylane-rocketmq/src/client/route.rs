@@ -65,9 +65,18 @@ impl Route {
     /// Keys move when the writable queues change, except in an ordered topic
     /// (`orderMessageEnable`). There, the queue's broker may be down.
     pub fn queue_for(&self, sharding_key: &str) -> Option<QueueId> {
-        let queues = self.ordered().unwrap_or(&self.writable);
-        let hash = java_hash(sharding_key).unsigned_abs() as usize;
-        Some(queues[hash.checked_rem(queues.len())?])
+        let queues = self.selectable();
+        queues.get(Self::index_for(sharding_key, queues.len())).copied()
+    }
+
+    /// Returns the queues among which producers select.
+    pub(crate) fn selectable(&self) -> &[QueueId] {
+        self.ordered().unwrap_or(&self.writable)
+    }
+
+    /// Returns the index of a sharding key's queue among this many, or zero if there are none.
+    pub(crate) fn index_for(sharding_key: &str, queues: usize) -> usize {
+        (java_hash(sharding_key).unsigned_abs() as usize).checked_rem(queues).unwrap_or(0)
     }
 
     /// Returns the queues among which producers select, if this is an ordered topic.

@@ -70,12 +70,22 @@ impl Stream {
     /// Shuts the connection down, which unblocks a pending read. Does nothing if it is already
     /// closed.
     pub(super) fn end(&self) {
-        let tcp = match self {
+        let _ = self.tcp().shutdown(Shutdown::Both);
+    }
+
+    /// Makes closing the connection discard the bytes that the peer has not acknowledged. Otherwise
+    /// the kernel keeps sending them, and a request that has timed out can arrive minutes later.
+    pub(super) fn discard_on_close(&self) {
+        // Fails only if the connection is closed already.
+        let _ = socket2::SockRef::from(self.tcp()).set_linger(Some(Duration::ZERO));
+    }
+
+    fn tcp(&self) -> &TcpStream {
+        match self {
             Self::Plain(stream) => stream,
             #[cfg(feature = "tls")]
             Self::Tls(stream) => stream.tcp(),
-        };
-        let _ = tcp.shutdown(Shutdown::Both);
+        }
     }
 }
 

@@ -16,7 +16,7 @@ use crate::{Error, SendBack};
 
 /// How often a send by sharding key refreshes the topic's route. Java's producers use the same
 /// interval.
-const ROUTE_AGE_MAX: Duration = Duration::from_secs(30);
+pub(crate) const ROUTE_AGE_MAX: Duration = Duration::from_secs(30);
 
 impl Client {
     fn wait<T: Send + 'static>(

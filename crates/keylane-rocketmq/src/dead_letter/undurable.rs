@@ -1,6 +1,6 @@
-//! Backs off from the brokers that have stored a dead letter without flushing or replicating it.
-//! Such a letter counts as failed, but each retry would leave another copy. A state machine without
-//! clock or I/O.
+//! Backs off from the brokers that have stored a dead letter or an output without flushing or
+//! replicating it. Such a message counts as failed, but each retry would leave another copy. A
+//! state machine without clock or I/O.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -11,9 +11,9 @@ const DELAY_FIRST: Duration = Duration::from_secs(1);
 /// Limits an outage to two copies a minute, and delays the recovery by at most this long.
 const DELAY_LONGEST: Duration = Duration::from_secs(30);
 
-/// The brokers whose last letter was not durable, by name.
+/// The brokers whose last message was not durable, by name.
 #[derive(Debug, Default)]
-pub(super) struct Undurable(HashMap<String, Failure>);
+pub(crate) struct Undurable(HashMap<String, Failure>);
 
 #[derive(Debug)]
 struct Failure {
@@ -24,16 +24,16 @@ struct Failure {
 
 impl Undurable {
     /// Repeats the broker's last error until its delay has passed.
-    pub(super) fn admit(&self, broker: &str, now: Instant) -> Result<(), Error> {
+    pub(crate) fn admit(&self, broker: &str, now: Instant) -> Result<(), Error> {
         match self.0.get(broker) {
             Some(failure) if now < failure.at + failure.delay => {
-                failure.durability.require().map_err(|error| error.context("an earlier letter"))
+                failure.durability.require().map_err(|error| error.context("an earlier message"))
             }
             _ => Ok(()),
         }
     }
 
-    pub(super) fn record(&mut self, broker: &str, durability: Durability, now: Instant) {
+    pub(crate) fn record(&mut self, broker: &str, durability: Durability, now: Instant) {
         let previous = self.0.remove(broker);
         if durability != Durability::AsConfigured {
             let delay = previous.map_or(DELAY_FIRST, |last| DELAY_LONGEST.min(2 * last.delay));

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use keylane_source::advice::Symptom;
 use keylane_source::{
-    Commit, DefaultOrder, FetchLimits, MessageTracer, Position, QueueId, QueueLocks, SeekTo,
-    Source, SourceError, SourceEvent, SourceStatus, SourceWaker,
+    Commit, DefaultOrder, FetchLimits, MessageTracer, OutputSink, Position, QueueId, QueueLocks,
+    SeekTo, Source, SourceError, SourceEvent, SourceStatus, SourceWaker,
 };
 
 use super::handover::{FINAL_METADATA_MAX, Handover, METADATA_MAX};
@@ -32,6 +32,7 @@ impl Source for RocketMqSource {
             Some(handover) => handover.poll(&mut self.member, limits, wait, events),
             None => self.member.poll(limits, wait, events),
         };
+        self.outputs.take_results(events);
         self.queue_keys.observe(&events[before..], self.order.as_deref());
         self.filters.observe(&events[before..], |queue| self.member.fetcher.first_offset(queue));
         result
@@ -139,8 +140,7 @@ impl Source for RocketMqSource {
     }
 
     fn waker(&self) -> SourceWaker {
-        let waker = self.member.waker.clone();
-        SourceWaker::new(move || waker.wake())
+        self.member.source_waker()
     }
 
     fn begin_position(&self, queue: QueueId) -> Option<Position> {
@@ -149,6 +149,10 @@ impl Source for RocketMqSource {
 
     fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
         Some(self.member.locks.calls())
+    }
+
+    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
+        Some(&mut *self.outputs)
     }
 
     fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
@@ -160,9 +164,15 @@ impl Source for RocketMqSource {
         timeout: Duration,
         events: &mut Vec<SourceEvent>,
     ) -> Result<(), SourceError> {
-        match &mut self.handover {
+        // End the outputs first, because the next owner may start once this member has left.
+        let start = Instant::now();
+        let outputs = self.outputs.close(super::after(start, timeout / 4));
+        self.outputs.take_results(events);
+        let timeout = timeout.saturating_sub(start.elapsed());
+        let closed = match &mut self.handover {
             Some(handover) => handover.close(&mut self.member, timeout, events),
             None => self.member.close(timeout, events),
-        }
+        };
+        closed.and(outputs.map_err(SourceError::from))
     }
 }

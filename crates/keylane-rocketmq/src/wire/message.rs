@@ -275,29 +275,38 @@ pub(crate) fn encode_batch(messages: &[Outgoing]) -> Result<Bytes, WireError> {
     let mut batch = Vec::new();
     for message in messages {
         let properties = properties::encode(&message.properties);
-        let length = INNER_LENGTH_MIN + message.body.len() + properties.len();
-        let (Ok(total), Ok(body), Ok(properties_length)) = (
-            i32::try_from(length),
-            i32::try_from(message.body.len()),
-            i16::try_from(properties.len()),
-        ) else {
-            let error = format!(
-                "a message with {} bytes of body and {} of properties",
-                message.body.len(),
-                properties.len()
-            );
-            return Err(WireError::new(error));
-        };
-        batch.put_i32(total);
-        batch.put_i32(0); // magic
-        batch.put_i32(0); // checksum
-        batch.put_i32(message.flag);
-        batch.put_i32(body);
-        batch.put_slice(&message.body);
-        batch.put_i16(properties_length);
-        batch.put_slice(properties.as_bytes());
+        put_inner(&mut batch, message.flag, &message.body, properties.as_bytes())?;
     }
     Ok(batch.into())
+}
+
+/// Appends one message to the body of a batch.
+pub(crate) fn put_inner(
+    batch: &mut Vec<u8>,
+    flag: i32,
+    body: &[u8],
+    properties: &[u8],
+) -> Result<(), WireError> {
+    let length = INNER_LENGTH_MIN + body.len() + properties.len();
+    let (Ok(total), Ok(body_length), Ok(properties_length)) =
+        (i32::try_from(length), i32::try_from(body.len()), i16::try_from(properties.len()))
+    else {
+        let error = format!(
+            "a message with {} bytes of body and {} of properties",
+            body.len(),
+            properties.len()
+        );
+        return Err(WireError::new(error));
+    };
+    batch.put_i32(total);
+    batch.put_i32(0); // magic
+    batch.put_i32(0); // checksum
+    batch.put_i32(flag);
+    batch.put_i32(body_length);
+    batch.put_slice(body);
+    batch.put_i16(properties_length);
+    batch.put_slice(properties);
+    Ok(())
 }
 
 #[cfg(test)]

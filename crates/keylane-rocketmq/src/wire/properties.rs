@@ -1,8 +1,8 @@
 //! Message properties, which are encoded as one string of names and values separated by control
 //! characters.
 
-const AFTER_NAME: u8 = 1;
-const AFTER_VALUE: u8 = 2;
+pub(crate) const AFTER_NAME: u8 = 1;
+pub(crate) const AFTER_VALUE: u8 = 2;
 
 /// The property names that brokers and clients interpret.
 pub(crate) const KEYS: &str = "KEYS";

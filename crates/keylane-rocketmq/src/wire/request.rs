@@ -44,6 +44,17 @@ impl Request {
         self.with("i", all)
     }
 
+    /// Gives a batch's header the sharding key of all its messages.
+    pub(crate) fn sharded(self, key: &str) -> Self {
+        self.with("i", properties::encode(&[(properties::SHARDING_KEY.to_owned(), key.to_owned())]))
+    }
+
+    /// Keeps a send from creating a missing topic, by naming that topic as its own template.
+    pub(crate) fn without_creating_topic(self) -> Self {
+        let topic = self.fields.get("b").cloned().unwrap_or_default();
+        self.with("c", topic)
+    }
+
     /// Creates a request about a queue. A proxy routes it by the broker name, which brokers ignore.
     fn of_queue(code: i32, queue: QueueId) -> Self {
         Self::new(code)
@@ -256,12 +267,23 @@ pub(crate) fn send_batch(
     now_ms: i64,
 ) -> Result<Request, super::WireError> {
     let body = super::message::encode_batch(messages)?;
-    Ok(send_header(code::SEND_BATCH_MESSAGE, group, place, now_ms)
+    Ok(send_encoded(group, place, body, attempts, now_ms))
+}
+
+/// Like [`send_batch`], for messages that are encoded already.
+pub(crate) fn send_encoded(
+    group: &str,
+    place: Place<'_>,
+    body: Bytes,
+    attempts: u32,
+    now_ms: i64,
+) -> Request {
+    send_header(code::SEND_BATCH_MESSAGE, group, place, now_ms)
         .with("h", 0)
         .with("i", "")
         .with("j", attempts)
         .with("m", true)
-        .with_body(body))
+        .with_body(body)
 }
 
 fn send_header(code: i32, group: &str, place: Place<'_>, now_ms: i64) -> Request {

@@ -100,7 +100,7 @@ fn a_message_that_the_broker_calls_illegal_is_not_retried() {
 }
 
 /// Creates a topic with one queue and this message type on the first broker.
-fn typed_topic(real: &Real, suffix: &str, message_type: &str) -> QueueId {
+pub(crate) fn typed_topic(real: &Real, suffix: &str, message_type: &str) -> QueueId {
     let (topic, broker) =
         (format!("{}-{suffix}", real.topic), real.route.masters().next().unwrap().0);
     let request = Frame::request(17)

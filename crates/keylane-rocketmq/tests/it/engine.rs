@@ -10,6 +10,7 @@
 //! | `members.rs` | member processes join, leave and are killed; one of them is Java's |
 //! | `operator.rs` | the broker is killed, offsets are reset, a lock expires |
 //! | `outages.rs` | one of two brokers or their proxy fails |
+//! | `outputs.rs` | members copy a topic, while they and the destination's broker fail |
 //! | `restarts.rs` | a member starts before its topic, past its end, or beside a twin |
 //! | `stuck_key.rs` | servers fail while a state topic lists finished messages |
 //!
@@ -38,6 +39,7 @@ mod lossy;
 mod members;
 mod operator;
 mod outages;
+mod outputs;
 mod restarts;
 mod stuck_key;
 

@@ -26,6 +26,7 @@ mod keys;
 mod locks;
 mod logs;
 mod member;
+mod outputs;
 mod outsiders;
 mod producers;
 mod reading;

@@ -92,6 +92,10 @@ macro_rules! forward_source {
             self.$source.transactions()
         }
 
+        fn output_sink(&mut self) -> Option<&mut dyn keylane::source::OutputSink> {
+            self.$source.output_sink()
+        }
+
         fn close(
             &mut self,
             timeout: std::time::Duration,

@@ -265,4 +265,8 @@ impl Source for Gated {
     fn transactions(&mut self) -> Option<&mut dyn Transactions> {
         self.source.transactions()
     }
+
+    fn output_sink(&mut self) -> Option<&mut dyn keylane::source::OutputSink> {
+        self.source.output_sink()
+    }
 }

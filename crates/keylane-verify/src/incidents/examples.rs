@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::scenario::{Incident, MS, NEVER, Product, SECOND, Scenario, Traffic, What, Who};
-use crate::config::{Config, Rate};
+use crate::config::{Config, IndependentTopic, Rate, Tenants};
 use crate::rig::Kind;
 
 const FOREVER: u64 = NEVER.as_secs();
@@ -47,6 +47,11 @@ const EXAMPLES: &[fn() -> Scenario] = &[
     permanent_fault_pauses_beside_a_backlog,
     one_topic_fails,
     one_topic_is_unavailable,
+    one_route_fails,
+    one_route_is_unavailable,
+    one_route_hangs,
+    one_route_is_throttled,
+    one_of_two_batch_routes_fails,
 ];
 
 /// Returns the fixed scenario of this seed, if it has one. The fixed scenarios are numbered from 1.
@@ -299,6 +304,44 @@ fn one_topic_fails() -> Scenario {
 
 fn one_topic_is_unavailable() -> Scenario {
     Scenario { rebalance_every: Some(15 * SECOND), ..with_topic_outage(What::Unavailable(None)) }
+}
+
+/// As [`with_topic_outage`], in a service that has a route for each topic.
+fn with_route_outage(what: What) -> Scenario {
+    let options = |config: &mut Config| {
+        let route = |name: &str| IndependentTopic {
+            name: name.to_owned(),
+            workers: 100,
+            is_limit_exact: false,
+            is_unbatched: false,
+            is_blocking: false,
+        };
+        config.failure.give_up_after = Some(20 * SECOND);
+        config.tenants = Some(Tenants::by_topic());
+        config.independent_topics = vec![route("incidents"), route("other")];
+    };
+    Scenario { options: Some(options), ..with_topic_outage(what) }
+}
+
+fn one_route_fails() -> Scenario {
+    with_route_outage(What::Fails)
+}
+
+fn one_route_is_unavailable() -> Scenario {
+    Scenario { rebalance_every: Some(15 * SECOND), ..with_route_outage(What::Unavailable(None)) }
+}
+
+/// The hanging route has more keys than the consumer has workers.
+fn one_route_hangs() -> Scenario {
+    Scenario { keys: 5_000, rate: 150.0, ..with_route_outage(What::Hangs(30 * SECOND)) }
+}
+
+fn one_route_is_throttled() -> Scenario {
+    with_route_outage(What::Throttles(10 * SECOND))
+}
+
+fn one_of_two_batch_routes_fails() -> Scenario {
+    Scenario { kind: Kind::AsyncBatches, ..with_route_outage(What::Fails) }
 }
 
 fn entities_are_not_found() -> Scenario {

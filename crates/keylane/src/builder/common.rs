@@ -103,7 +103,7 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
                  not a failed attempt"
             );
         }
-        self.config.adopt_default_order(self.source.default_order());
+        self.config.adopt_default_order(&mut self.source);
         let factory = factory.with_tracer(self.source.tracer());
         let start = || Consumer::start(Box::new(self.source), self.config, self.sink, factory);
         #[cfg(feature = "signals")]

@@ -202,11 +202,10 @@ impl<S: Source + 'static> ConsumerBuilder<S> {
     }
 
     /// Lets commit metadata list unfinished keys when finished offsets do not fit. Default: `true`,
-    /// except with `route_by` or a source that stores outputs.
+    /// except with `route_by`.
     ///
     /// With `route_by` it needs [`route_version`](Self::route_version), and an undeclared change of
-    /// routing can lose messages. With outputs, every member of the group must be able to read this
-    /// form, or outputs are duplicated.
+    /// routing can lose messages.
     pub fn metadata_by_key(mut self, enable: bool) -> Self {
         self.config.metadata_by_key = Some(enable);
         self

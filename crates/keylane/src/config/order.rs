@@ -1,8 +1,6 @@
 //! Which functions assign messages to lanes, and the code by which commit metadata records them.
 
-use std::sync::Arc;
-
-use keylane_source::DefaultOrder;
+use keylane_source::Source;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{Config, NoKey, OrderBy};
@@ -20,10 +18,16 @@ pub(crate) struct FormerOrder<'a> {
 
 impl Config {
     /// Adopts the source's default order, unless the consumer's options replace it.
-    pub(crate) fn adopt_default_order(&mut self, order: Option<Arc<dyn DefaultOrder>>) {
+    ///
+    /// With transactions, commit metadata still lists the messages' own keys. Release 0.1.11 has no
+    /// default order, so it would ignore a list of lanes, and store their outputs again.
+    pub(crate) fn adopt_default_order(&mut self, source: &mut dyn Source) {
+        let order = source.default_order();
         let routes_all = self.route_by.is_some() && self.routed_topics.is_none();
         let is_replaced = routes_all || (self.order_by.is_some() && !self.keeps_queue_lanes);
         if self.has_routing_keys() && !is_replaced {
+            self.lists_own_keys =
+                order.is_some() && self.order_by.is_none() && source.transactions().is_some();
             self.default_order = order;
         }
     }
@@ -32,7 +36,9 @@ impl Config {
     /// mode has no routing keys.
     pub(crate) fn routing(&self) -> Option<u64> {
         let own = self.routing_under(self.order_by.as_ref())?;
-        let Some(order) = &self.default_order else { return Some(own) };
+        let (Some(order), false) = (&self.default_order, self.lists_own_keys) else {
+            return Some(own);
+        };
         // An explicit `no_key` takes the messages without a key out of their queue's lane.
         let seed = u64::from(order.version()) << 1 | u64::from(self.no_key_is_explicit);
         Some(WITH_DEFAULT_ORDER | xxh3_64_with_seed(&own.to_le_bytes(), seed) >> 24)

@@ -140,6 +140,9 @@ impl Shared {
         if out.finished > 0 {
             self.signals.finished(out.finished);
             out.finished = 0;
+            if std::mem::take(&mut out.has_outputs) {
+                self.signals.request_flush();
+            }
         }
         let is_quiet = out.letters.is_empty() && out.stale.is_empty() && out.events.is_empty();
         if !is_quiet || out.stop.is_some() {

@@ -48,6 +48,7 @@ mod observe;
 mod order;
 mod orderly;
 mod outages;
+mod outputs;
 mod panics;
 mod ported;
 mod queue_locked;

@@ -229,17 +229,16 @@ fn a_delay_beyond_all_measure_is_a_delay() {
 }
 
 #[test]
-fn outputs_fail_the_attempt_if_the_source_has_no_transactions() {
+fn outputs_stop_the_consumer_if_the_source_stores_none() {
     let rig = Rig::with_queues(1);
     rig.produce(q(0), "K");
-    let listener = rig.each(|_, _| Ok(Outcome::DoneWith(vec![Output::to("invoices")])));
-    let policy = FailurePolicy::default().attempts_max(1).then(Exhausted::Skip);
-    let consumer = rig.builder().failure(policy).start(listener).unwrap();
-    rig.wait_for_commit(q(0), 1);
-    let failed = rig.events.all().into_iter().find_map(|event| match event {
-        Event::Failed { error, .. } => Some(error),
-        _ => None,
+    rig.produce(q(0), "K");
+    let listener = rig.each(|message, _| {
+        let outputs = (0..message.offset().get()).map(|_| Output::to("invoices"));
+        Ok(Outcome::DoneWith(outputs.collect()))
     });
-    assert_eq!(failed.unwrap(), "the source cannot store outputs together with an offset");
-    consumer.stop(SECOND).unwrap();
+    let policy = FailurePolicy::default().attempts_max(1).then(Exhausted::Skip);
+    let error = rig.builder().failure(policy).start(listener).unwrap().wait().unwrap_err();
+    assert!(error.is_stopped_by_listener() && error.to_string().contains("enable_outputs"));
+    rig.wait_for_commit(q(0), 1);
 }

@@ -8,7 +8,9 @@
 //! | [`inherited`] | the list that an epoch starts from, and the messages that it skips |
 //! | [`key_order`] | whether an inherited list fits the routing |
 //! | [`redelivery`] | the finished messages that a commit does not cover |
-//! | [`transaction`] | with outputs: the split point, and the outputs in flight |
+//! | [`overtaken`] | the inherited ranges that a list of keys cannot replace |
+//! | [`transaction`] | with transactions: the split point, and the outputs in flight |
+//! | [`sending`] | without them: the batch of outputs in flight, and the commit that waits for it |
 //! | [`mod@format`] | the text of a list |
 //!
 //! The queue passes in a [`Snapshot`]. Nothing here locks a shard.
@@ -22,7 +24,9 @@ mod committer;
 pub(crate) mod format;
 mod inherited;
 mod key_order;
+mod overtaken;
 mod redelivery;
+mod sending;
 mod stored;
 mod transaction;
 
@@ -31,6 +35,7 @@ pub(crate) use committer::{CommitOutcome, Committer};
 pub(crate) use format::ahead::Ahead;
 pub(crate) use inherited::{Inherited, Lookup, Withdrawn};
 pub(crate) use redelivery::Redelivered;
+pub(crate) use sending::{DeferredCommit, Sending};
 
 use self::choose::{Room, choose, union};
 use self::inherited::Trust;
@@ -51,6 +56,7 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(300);
 pub(crate) struct Commits {
     queue: QueueId,
     committer: Committer,
+    sending: Sending,
     trust: Trust,
     /// The number of messages finished since the last commit.
     finished: u64,
@@ -94,6 +100,7 @@ pub(crate) struct MetadataRoom {
 }
 
 /// The commit to send next.
+#[derive(Debug)]
 pub(crate) struct Next {
     pub(crate) choice: Choice,
     is_split: bool,
@@ -108,6 +115,7 @@ impl Commits {
         Self {
             queue,
             committer,
+            sending: Sending::default(),
             trust,
             finished: 0,
             is_split: false,
@@ -121,6 +129,15 @@ impl Commits {
     /// Returns the state machine that tracks commit requests and responses.
     pub(crate) fn committer(&self) -> &Committer {
         &self.committer
+    }
+
+    /// Returns the state machine that tracks the outputs of a source without transactions.
+    pub(crate) fn sending(&self) -> &Sending {
+        &self.sending
+    }
+
+    pub(crate) fn sending_mut(&mut self) -> &mut Sending {
+        &mut self.sending
     }
 
     /// Adds `messages` to the count of messages finished since the last commit, and returns the
@@ -169,7 +186,7 @@ impl Commits {
             key_characters: for_keys,
             split: None,
             version: config.route_version.unwrap_or(0),
-            routing: self.trust.routing(snapshot.epoch, config),
+            routing: self.trust.routing(config),
             tenants: config.tenant_version(self.queue),
             uncommitted_max: self.keeps_inherited.then_some(uncommitted_max),
             is_withdrawing: self.is_withdrawing(),
@@ -203,7 +220,7 @@ impl Commits {
     ) {
         let Choice { watermark, text, truncated_at, is_inherited } = next.choice;
         self.keeps_inherited &= is_inherited;
-        epoch.outputs.note_truncation(truncated_at, cx.now);
+        transaction::note_truncation(truncated_at, epoch, cx.now);
         let tag = cx.numbers.next_commit();
         let Some(commit) = self.committer.next(watermark, text, tag, cx.now) else { return };
         (self.finished, self.is_split) = (0, next.is_split);
@@ -252,8 +269,8 @@ impl Commits {
 
     /// Returns whether commit metadata may list keys, which requires scanning the shards for the
     /// unfinished keys.
-    pub(crate) fn lists_keys(&self, epoch: &Epoch, config: &Config) -> bool {
-        self.trust.routing(epoch, config).is_some()
+    pub(crate) fn lists_keys(&self, config: &Config) -> bool {
+        self.trust.routing(config).is_some()
     }
 
     /// Counts the finished messages that the stored commit does not cover. A restart would
@@ -315,11 +332,12 @@ impl Commits {
 
 /// Assignments and epochs.
 impl Commits {
-    /// Resets the state for a new assignment, except for a commit in flight, which may still be
-    /// stored.
+    /// Resets the state for a new assignment, except for a commit or a batch of outputs in flight,
+    /// which may still be stored.
     pub(crate) fn reassigned(mut self) -> Self {
         self.committer.begin_epoch(None);
-        Self { committer: self.committer, ..Self::new(self.queue) }
+        let sending = self.sending.reassigned();
+        Self { committer: self.committer, sending, ..Self::new(self.queue) }
     }
 
     /// Decodes the list of finished messages that an epoch starts from. Returns `None` if it was
@@ -333,6 +351,7 @@ impl Commits {
     /// hashes.
     pub(crate) fn open_epoch(&mut self, skipped: &Ahead, config: &Config) -> u64 {
         self.committer.prepare_epoch(skipped);
+        self.sending.open_epoch();
         self.keeps_inherited = skipped.by_tenant().is_some();
         self.trust.adopt_salt(skipped, config)
     }
@@ -340,6 +359,7 @@ impl Commits {
     /// Suspends admission until a commit has replaced the stored list of finished messages.
     pub(crate) fn withdraw(&mut self, cause: Withdrawn) {
         self.committer.withdraw();
+        self.sending.take_deferred(); // It may repeat the list.
         match cause {
             Withdrawn::Rerouted => self.trust.reject_keys(),
             Withdrawn::OutOfOrder(from) => self.void_from = Some(from),

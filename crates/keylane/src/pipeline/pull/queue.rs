@@ -47,6 +47,7 @@ mod lease;
 mod level;
 mod lock;
 mod newest;
+mod outputs;
 mod reading;
 mod reset;
 mod retention;
@@ -74,6 +75,7 @@ use super::crashes::evidence::Evidence;
 use crate::observer::Event;
 use crate::pipeline::shard::retry::INTERNAL_RETRY_POLICY;
 use crate::pipeline::shared::epoch::{Epoch, Phase};
+use crate::pipeline::shared::outputs::Outputs;
 
 /// How often a queue that is waiting to restart checks whether its last commit has completed.
 const COMMIT_CHECK: Duration = Duration::from_millis(100);
@@ -228,6 +230,7 @@ impl Queue {
             || self.revocation.is_some()
             || self.lock.is_wanted()
             || !self.fenced.is_empty()
+            || self.commits.sending().next_due().is_some()
             || self
                 .reading()
                 .is_some_and(|reading| reading.restart.is_some() || reading.failure.is_some())
@@ -377,12 +380,10 @@ impl Queue {
 
     fn open_epoch(&mut self, from: SeekTo, finished_before: Ahead, cx: &mut StepContext<'_>) {
         let number = cx.numbers.next_epoch();
-        let output_max = cx.source.transactions().map(|transactions| transactions.output_max());
-        let until = self.lock.held_until().or(self.lease);
-        let mut epoch = Epoch::new(self.id, number, self.slot, until).with_outputs(output_max);
+        let mut epoch = Epoch::new(self.id, number, self.slot, self.owned_until());
         self.carried.open_epoch(&mut epoch, from, cx.config);
-        let check = cx.source.transactions().and_then(|transactions| transactions.output_check());
-        epoch.outputs.set_check(check);
+        epoch.outputs = Outputs::new(cx.source, cx.config);
+        epoch.lists_own_keys = cx.config.lists_own_keys;
         epoch.salt = self.commits.open_epoch(&finished_before, cx.config);
         let account = cx.backpressure.open();
         let mut reading = Reading::new(epoch, account, from, finished_before, cx.numbers.step);
@@ -507,6 +508,7 @@ impl Queue {
         let renews = self.check_lock(cx);
         self.check_lease(cx);
         self.continue_revocation(cx);
+        self.continue_sending(cx);
         match &mut self.state {
             State::Starting(starting) if starting.retry_at.is_some_and(|at| at <= cx.now) => {
                 starting.retry_at = None;
@@ -548,6 +550,7 @@ impl Queue {
             .into_iter()
             .chain(levelling)
             .chain(self.lock_due())
+            .chain(self.commits.sending().next_due())
             .chain(self.fenced.iter().map(Drain::until))
             .min()
     }
@@ -583,17 +586,6 @@ impl State {
             Self::Reading(reading) => Some(reading),
             Self::Closing(closing) => closing.reading.as_ref(),
             Self::Gone | Self::Starting(_) | Self::Failed(_) => None,
-        }
-    }
-}
-
-impl WaitsFor {
-    fn description(self) -> &'static str {
-        match self {
-            Self::Lock => "its lock",
-            Self::Lease => "the group to confirm this member",
-            Self::CommittedOffset => "its committed offset",
-            Self::Start => "its start position",
         }
     }
 }

@@ -75,6 +75,12 @@ impl Queues {
             }
             return;
         }
+        if let SourceEvent::OutputsSent { result, .. } = event {
+            if let Some(&slot) = self.slots.get(&id) {
+                self.change(slot, cx, |queue, cx| queue.handle_send_result(result, cx));
+            }
+            return;
+        }
         if let SourceEvent::Assigned { committed, .. } = event {
             let slot = self.slots.get(&id).copied().unwrap_or_else(|| self.add(id, cx));
             if self.all[slot].is_assigned() {
@@ -336,6 +342,15 @@ impl Queues {
         }
     }
 
+    /// Starts to store the waiting outputs of all queues.
+    pub(super) fn flush_outputs(&mut self, cx: &mut StepContext<'_>) {
+        for slot in 0..self.all.len() {
+            if self.all[slot].needs_flush() {
+                self.change(slot, cx, Queue::flush_outputs);
+            }
+        }
+    }
+
     /// Levels every queue for a stop, which finishes all messages that precede the queue's newest
     /// started message. Returns whether all queues are done.
     pub(super) fn level(&mut self, calls_until: Instant, cx: &StepContext<'_>) -> bool {
@@ -412,6 +427,7 @@ impl Queues {
             queue.watch_due(cx);
             queue.watch_newest(cx);
             queue.watch_uncommitted(cx);
+            queue.detach_old_outputs();
         }
     }
 }

@@ -73,6 +73,7 @@ mod lasting;
 mod linger;
 mod lock_wait;
 mod newest;
+mod outputs;
 mod replay;
 mod shutdown;
 mod slow_calls;
@@ -111,6 +112,8 @@ pub(crate) struct SourceLoop {
     commit_us: Histogram<u64>,
     /// When the next periodic commit is due.
     commit_at: Instant,
+    /// The earliest time of the next flush of outputs.
+    flush_at: Instant,
     slow_calls: SlowCalls,
     newest: Option<NewestSweep>,
     at_end: AtEnd,
@@ -175,6 +178,7 @@ impl SourceLoop {
             counters: Counters::default(),
             commit_us: latencies(),
             commit_at: now + config.commit_interval,
+            flush_at: now,
             slow_calls: SlowCalls::default(),
             newest: config.newest_per_key.is_some().then(|| NewestSweep::new(now)),
             at_end: AtEnd::default(),
@@ -265,6 +269,7 @@ impl SourceLoop {
         self.send_to_shards(now);
         self.run_timers(source, now);
         self.commit_due(source, now);
+        self.flush_outputs(source, now);
         self.report_pause(now);
         self.run_periodic_checks(source, now);
         self.stop_at_end(source, now);
@@ -465,8 +470,7 @@ impl SourceLoop {
     }
 
     /// Commits every queue that has made progress, once `commit_interval` has elapsed. Commits
-    /// early if uncommitted outputs (records to produce in the commit's transaction) are filling
-    /// the budget.
+    /// early if outputs are filling the budget.
     fn commit_due(&mut self, source: &mut dyn Source, now: Instant) {
         if now < self.commit_at && !self.backpressure.is_full_of_outputs() {
             return;
@@ -539,7 +543,8 @@ impl SourceLoop {
         let has_commits = self.queues.have_uncommitted() || self.backpressure.total().messages > 0;
         let commit_at = has_commits.then_some(self.commit_at);
         let end_check_at = self.config.stop_at_end.then(|| now + END_CHECK);
-        let due = [commit_at, self.next_timer(), self.queues.next_due(), end_check_at];
+        let due =
+            [commit_at, self.next_timer(), self.queues.next_due(), end_check_at, self.next_flush()];
         let until = due.into_iter().flatten().fold(self.stalls.next_at(), Instant::min);
         let wait = until.saturating_duration_since(now);
         let Some(threshold) = self.wake_threshold() else {

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use keylane_source::Offset;
 
 use super::Shard;
+use super::held::Held;
 use crate::pipeline::shared::chunk::LaneName;
 use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::tenant::{Tenancy, TenantId, stable_hash};
@@ -28,7 +29,8 @@ pub(crate) struct Census {
     pub(crate) tenants: BTreeMap<u64, (u64, bool)>,
     /// The ids of the entries in `tenants`, for [`tenant_ids`](Self::tenant_ids).
     pub(crate) ids: BTreeMap<u64, TenantId>,
-    /// The lowest offset in any backlog whose tenants are not all known.
+    /// The lowest offset in any backlog whose tenants are not all known, or in any lane whose
+    /// [keys](Spelling) are not.
     pub(crate) mixed_from: Option<u64>,
 }
 
@@ -40,6 +42,27 @@ pub(crate) struct OpenKey {
     /// listed.
     pub(crate) more_from: Option<u64>,
     pub(crate) tenancy: Tenancy,
+}
+
+/// The own keys of all messages that a lane has had. They are recorded only if the epoch
+/// [lists them](Epoch::lists_own_keys).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Spelling {
+    Unrecorded,
+    /// All had the key with this stable hash.
+    One(u64),
+    Several,
+}
+
+impl Spelling {
+    #[inline]
+    pub(super) fn add(&mut self, held: &Held) {
+        let Held { message, tag, epoch, .. } = held;
+        if epoch.lists_own_keys {
+            let own = Self::One(tag.own_name(message, epoch).stable_hash(epoch.salt));
+            *self = if [Self::Unrecorded, own].contains(self) { own } else { Self::Several };
+        }
+    }
 }
 
 impl Census {
@@ -78,12 +101,13 @@ impl Shard {
         let returned = self.intake.returned().iter().map(|it| (&it.message, &it.tag, &*it.epoch));
         for (message, tag, _) in in_flight.chain(returned).filter(|it| it.2.number == epoch.number)
         {
-            let hash = hash(tag.lane_name(message, epoch));
+            let hash = hash(tag.listed_name(message, epoch));
             census.add(hash, message.offset());
             census.keys.entry(hash).or_default().tenancy.add(tag.tenant());
         }
         for lane in self.lanes.iter().filter(|lane| lane.epoch == epoch.number) {
-            let hash = hash(self.lanes.name(lane));
+            let of_lane = hash(self.lanes.name(lane));
+            let hash = if let Spelling::One(own) = lane.spelling { own } else { of_lane };
             for held in lane.kept.iter().chain(lane.head.as_deref()) {
                 census.add(hash, held.message.offset());
             }
@@ -102,6 +126,13 @@ impl Shard {
                 *more_from = Some(more_from.map_or(next, |other| other.min(next)));
             }
             census.keys.get_mut(&hash).into_iter().for_each(|key| key.tenancy.merge(&lane.tenancy));
+            if lane.spelling == Spelling::Several
+                && let Some(key) = census.keys.get(&hash)
+            {
+                // Its spilled messages have no known offset, only the lower bound `more_from`.
+                let offsets = key.offsets.first().copied().into_iter().chain(key.more_from);
+                census.mixed_from = offsets.chain(census.mixed_from).min();
+            }
         }
         census.unroutable.extend(unroutable);
         self.count_backlogs(epoch, census);

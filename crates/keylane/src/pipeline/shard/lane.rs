@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use slab::Slab;
 
+use super::census::Spelling;
 use super::held::Held;
 use super::keys::{KeyRef, KeyTable, LaneRef};
 use super::waiting::{Reading, SpillPlan, Waiting};
@@ -59,6 +60,7 @@ pub(super) struct Lane {
     purge: Option<Box<Purge>>,
     /// The tenants of all messages that the lane has had.
     pub(super) tenancy: Tenancy,
+    pub(super) spelling: Spelling,
     pub(super) state: LaneState,
 }
 
@@ -165,6 +167,7 @@ impl Lanes {
         let key = self.keys.find_or_insert(held.lane_name(), &held.tag);
         let at = self.open_for(key, held.epoch.number);
         self.lanes[at.slot].tenancy.add(held.tag.tenant());
+        self.lanes[at.slot].spelling.add(held);
         at
     }
 
@@ -179,6 +182,7 @@ impl Lanes {
                 rest,
                 purge: None,
                 tenancy: Tenancy::None,
+                spelling: Spelling::Unrecorded,
                 state: LaneState::Running,
             });
             self.keys[key].lanes.insert(index, LaneRef { epoch, slot });
@@ -254,6 +258,7 @@ impl Lanes {
     fn accept(&mut self, at: LaneRef, held: Held, push: impl FnOnce(&mut Waiting, Held)) {
         let lane = &mut self.lanes[at.slot];
         lane.tenancy.add(held.tag.tenant());
+        lane.spelling.add(&held);
         if lane.is_stopped() {
             return lane.rest.discard(held);
         }

@@ -187,6 +187,7 @@ impl Shard {
         };
         bits.flush(page);
         out.finished += messages;
+        out.has_outputs |= epoch.outputs.needs_flush();
         if epoch.finish(messages, bytes) {
             out.progressed.push(epoch.slot);
         }

@@ -19,7 +19,11 @@ use crate::pipeline::flow::cancel::CancelReason;
 use crate::pipeline::shared::chunk::{LaneId, LaneName, Tag};
 use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::gate::Gate;
+use crate::pipeline::shared::outputs::{self, Declined};
 use crate::text::{capped, error_chain};
+
+const NO_OUTPUTS: &str = "the listener has returned outputs, but the source stores none; Kafka \
+    needs `enable_outputs`, or in a service the setting kafka.outputs";
 
 /// The result for one message of a call.
 #[derive(Debug)]
@@ -218,17 +222,20 @@ impl Verdict {
         }
     }
 
-    /// Stores the message's outputs in the epoch until its offset is committed, and returns the
-    /// resulting verdict.
+    /// Buffers the message's outputs in the epoch, and returns the resulting verdict.
     pub(super) fn keep_outputs(self, message: &Message, tag: &Tag, epoch: &Epoch) -> Self {
         let Self::DoneWith(outputs) = self else { return self };
-        if let Some(delay) = epoch.outputs.retry_after(&outputs) {
-            return Self::Postponed(delay);
-        }
-        let key = tag.lane_name(message, epoch).stable_hash(epoch.salt);
-        match epoch.outputs.keep(message.offset(), key, outputs) {
+        let key = match epoch.outputs.is_transactional() {
+            true => tag.listed_name(message, epoch).stable_hash(epoch.salt),
+            false => 0,
+        };
+        let cause = outputs::Cause { offset: message.offset(), key, size: message.size() };
+        match epoch.outputs.keep(cause, outputs) {
             Ok(()) => Self::Done,
-            Err(error) => Self::failed(&error, None),
+            // No retry can succeed, and the failure policy would give up valid messages.
+            Err(Declined::Unsupported) => Self::Stop(NO_OUTPUTS.to_owned()),
+            Err(Declined::Undecided(delay)) => Self::Postponed(delay),
+            Err(Declined::Unstorable(error)) => Self::failed(&error, None),
         }
     }
 

@@ -22,4 +22,6 @@ pub(crate) struct Effects {
     pub(crate) progressed: Vec<usize>,
     /// The number of messages that have finished, and so release their budget.
     pub(crate) finished: u64,
+    /// Whether those messages may have left outputs that the source thread should flush.
+    pub(crate) has_outputs: bool,
 }

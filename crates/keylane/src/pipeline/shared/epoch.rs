@@ -44,6 +44,9 @@ pub(crate) struct Epoch {
     pub(crate) slot: usize,
     /// The salt for the key hashes in commit metadata.
     pub(crate) salt: u64,
+    /// Whether commit metadata lists messages by their own keys instead of their lanes. See
+    /// [`Config::adopt_default_order`](crate::config::Config::adopt_default_order).
+    pub(crate) lists_own_keys: bool,
     phase: AtomicU8,
     /// The deadline until which the queue's lock or group membership is known to be valid. If there
     /// is a deadline, it is set before the first message is admitted.
@@ -56,7 +59,7 @@ pub(crate) struct Epoch {
     /// order accesses.
     lifted_end: AtomicU64,
     done: FinishedCounters,
-    /// The records that listeners have produced, until they are committed.
+    /// The records that listeners have produced, until they are stored.
     pub(crate) outputs: Outputs,
     /// Keeps messages from running until the source thread allows it. Used only during crash
     /// isolation, the search for a message that kills the process.
@@ -179,12 +182,13 @@ impl Epoch {
             number,
             slot,
             salt: 0,
+            lists_own_keys: false,
             phase,
             lease,
             ceiling: AtomicU64::new(u64::MAX),
             lifted_end: AtomicU64::new(0),
             done: FinishedCounters::default(),
-            outputs: Outputs::new(None),
+            outputs: Outputs::default(),
             turnstile: Turnstile::default(),
             readable: Readable::default(),
             topic: OnceLock::new(),
@@ -192,13 +196,6 @@ impl Epoch {
             reported_losses: ReportedLosses::default(),
             history: Arc::default(),
         }
-    }
-
-    /// Lets listeners produce output messages of up to `largest` bytes, for a source with
-    /// transactions.
-    pub(crate) fn with_outputs(mut self, largest: Option<usize>) -> Self {
-        self.outputs = Outputs::new(largest);
-        self
     }
 
     pub(crate) fn phase(&self) -> Phase {

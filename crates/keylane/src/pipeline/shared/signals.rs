@@ -28,6 +28,7 @@ pub(crate) struct Signals {
     wake_threshold: AtomicU64,
     finished: Padded,
     waits_for_calls: AtomicBool,
+    is_flush_requested: AtomicBool,
 }
 
 /// A counter that all shards write, padded so that it shares no cache line with fields they read.
@@ -43,6 +44,7 @@ impl Signals {
             wake_threshold: AtomicU64::new(0),
             finished: Padded(AtomicU64::new(0)),
             waits_for_calls: AtomicBool::new(false),
+            is_flush_requested: AtomicBool::new(false),
         }
     }
 
@@ -84,6 +86,23 @@ impl Signals {
                 self.wake();
             }
         }
+    }
+
+    /// Asks the source thread to flush the outputs. Only the first request after a flush wakes it.
+    pub(crate) fn request_flush(&self) {
+        // `AcqRel` pairs with the swap in `begin_flush`. If the flag was already set, the source
+        // thread has yet to clear it, and then sees the messages that this thread has finished.
+        if !self.is_flush_requested.swap(true, Ordering::AcqRel) {
+            self.wake();
+        }
+    }
+
+    pub(crate) fn is_flush_requested(&self) -> bool {
+        self.is_flush_requested.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn begin_flush(&self) {
+        self.is_flush_requested.swap(false, Ordering::AcqRel);
     }
 
     /// Sets whether the source thread is woken at the end of each call.

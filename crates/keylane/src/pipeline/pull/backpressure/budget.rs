@@ -264,7 +264,8 @@ impl Budget {
 
     /// Returns the limit that one more message of this size would exceed. Hard limits come first.
     fn limit(&self, used: Used, bytes: usize) -> Option<Limit> {
-        if self.total.messages == 0 {
+        // Messages that finish one by one must not add outputs without bound.
+        if self.total.messages == 0 && self.outputs <= self.max.bytes {
             return None;
         }
         let first = used.messages == 0;

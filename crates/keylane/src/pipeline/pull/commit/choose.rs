@@ -93,7 +93,7 @@ pub(super) fn choose(stored: &Ahead, snapshot: &Snapshot<'_>, room: Room) -> Opt
 /// that is complete up to the highest offset.
 fn choose_own(encoder: &Encoder<'_>, snapshot: &Snapshot<'_>, room: Room) -> Option<Choice> {
     let Encoder { inherited, tracker, stored, watermark, end, most, .. } = *encoder;
-    let has_outputs = snapshot.epoch.outputs.is_supported();
+    let has_outputs = snapshot.epoch.outputs.is_transactional();
     let carried = union(stored.by_key().cloned(), inherited.list().by_key().cloned());
     let frontier = carried.as_ref().map_or(0, |keys| keys.frontier);
     let runs = encoder.runs(watermark.get());
@@ -177,10 +177,14 @@ impl Encoder<'_> {
     /// Encodes `keys` and `runs`. Stored offset ranges at or above the `from` offset are kept.
     /// Stored ranges below that offset must be covered by `keys`.
     fn encode(&self, keys: Option<ByKey>, runs: &Ahead, from: u64) -> Option<Choice> {
-        let kept = Ahead::of(self.stored.runs_from(from));
+        self.encode_keeping(keys, runs, &Ahead::of(self.stored.runs_from(from)))
+    }
+
+    /// Encodes `keys`, the ranges in `kept`, and as many of `runs` as fit.
+    fn encode_keeping(&self, keys: Option<ByKey>, runs: &Ahead, kept: &Ahead) -> Option<Choice> {
         let mut all = Ahead::of(runs.runs().chain(kept.runs()));
         (all.keys, all.version) = (keys, self.version);
-        let (text, truncated_at) = all.encode(self.watermark, self.most, &kept)?;
+        let (text, truncated_at) = all.encode(self.watermark, self.most, kept)?;
         Some(Choice { watermark: self.watermark, text, truncated_at, is_inherited: false })
     }
 
@@ -218,11 +222,13 @@ impl Encoder<'_> {
         let lags = listed.iter().any(|key| !key.is_exact && key.offset < frontier);
         let own = ByKey::new(routing, self.salt).with(frontier, listed);
         let keys = union(Some(own), carried);
+        let overtaking = self.stored.below(self.inherited.overtaking_end());
+        let kept = Ahead::of(overtaking.runs().chain(self.stored.runs_from(frontier)));
         if lags {
-            let metadata = self.encode(keys, &Ahead::default(), frontier)?;
+            let metadata = self.encode_keeping(keys, &Ahead::default(), &kept)?;
             return Some(Choice { truncated_at: Some(frontier), ..metadata });
         }
-        self.encode(keys, &runs, frontier)
+        self.encode_keeping(keys, &runs, &kept)
     }
 
     /// Returns the keys from the scan of the shards that still have an unfinished message, sorted

@@ -8,6 +8,7 @@ use keylane_source::{Message, Offset, Position, QueueId};
 use super::format::ahead::Ahead;
 use super::format::by_key::ByKey;
 use super::key_order::KeyOrder;
+use super::overtaken::Overtaken;
 use crate::config::{Config, FormerOrder};
 use crate::pipeline::shared::chunk::{LaneName, NO_KEY, Route, Tag, Target};
 use crate::pipeline::shared::epoch::Epoch;
@@ -40,8 +41,8 @@ impl Trust {
 
     /// Returns the routing id to write into new lists of keys, or `None` if keys must not be
     /// listed.
-    pub(super) fn routing(&self, epoch: &Epoch, config: &Config) -> Option<u64> {
-        let is_safe = config.route_by.is_none() && !epoch.outputs.is_supported();
+    pub(super) fn routing(&self, config: &Config) -> Option<u64> {
+        let is_safe = config.route_by.is_none();
         config.routing().filter(|_| config.metadata_by_key.unwrap_or(is_safe) && !self.is_rerouted)
     }
 
@@ -64,6 +65,10 @@ pub(crate) struct Inherited {
     skipped: u64,
     /// Present while the list's ranges are checked against the routing.
     order: Option<KeyOrder>,
+    /// Present while the list's ranges are searched for messages that have overtaken others.
+    overtaken: Option<Overtaken>,
+    /// The result of that search.
+    overtaking_end: Position,
 }
 
 /// The result of looking up a message in an inherited list of keys.
@@ -91,7 +96,7 @@ pub(crate) enum Withdrawn {
 
 impl Inherited {
     pub(crate) fn new(list: Ahead) -> Self {
-        Self { list, skipped: 0, order: None }
+        Self { list, skipped: 0, order: None, overtaken: None, overtaking_end: Position::ZERO }
     }
 
     /// Starts to check the list's ranges against the routing. A list of keys needs no such check,
@@ -100,14 +105,28 @@ impl Inherited {
         self.order = self.list.keys.is_none().then(KeyOrder::default);
     }
 
+    /// Starts to search the list's ranges for [`overtaking_end`](Self::overtaking_end).
+    pub(crate) fn find_overtaking(&mut self) {
+        self.overtaken = self.list.runs().next().map(|_| Overtaken::default());
+    }
+
+    /// Returns the position below which a list of keys cannot replace the inherited ranges, as far
+    /// as the epoch has read.
+    pub(super) fn overtaking_end(&self) -> Position {
+        self.overtaking_end
+    }
+
     /// Returns whether the message at `offset` must be [looked up](Self::look_up), even if a range
     /// lists it. Must be called with ascending offsets.
     #[inline]
     pub(crate) fn is_checked(&mut self, offset: Offset) -> bool {
-        if self.order.is_some() && offset.get() >= self.list.end() {
+        let is_checking = self.order.is_some() || self.overtaken.is_some();
+        if is_checking && offset.get() >= self.list.end() {
             self.order = None;
+            self.overtaken = None;
+            return false;
         }
-        self.order.is_some()
+        is_checking
     }
 
     pub(crate) fn list(&self) -> &Ahead {
@@ -139,18 +158,42 @@ impl Inherited {
         epoch: &Epoch,
         config: &Config,
     ) -> Lookup {
+        let tag = target.into_tag(0);
         if self.order.is_some() {
-            return self.look_up_in_ranges(message, &target.into_tag(0), epoch);
+            return self.look_up_in_ranges(message, &tag, epoch);
         }
-        // The list says nothing about a message whose key is unknown.
-        let Some(keys) = self.list.keys.as_ref().filter(|_| target.route != Route::Unroutable)
-        else {
+        if let Some(overtaken) = &self.overtaken
+            && self.list.has(message.offset())
+        {
+            if overtaken.is_overtaken_by(message, &tag, epoch) {
+                self.overtaking_end = message.offset().next();
+            }
+            self.skipped += 1;
+            return Lookup::Finished;
+        }
+        let lookup = self.look_up_in_keys(message, &tag, epoch, config);
+        if let (Some(overtaken), Lookup::Unfinished) = (&mut self.overtaken, lookup) {
+            overtaken.record_unfinished(message, &tag, epoch);
+        }
+        lookup
+    }
+
+    fn look_up_in_keys(
+        &mut self,
+        message: &Message,
+        tag: &Tag,
+        epoch: &Epoch,
+        config: &Config,
+    ) -> Lookup {
+        // The list says nothing about a message whose key is unknown, or beyond its frontier.
+        let is_described =
+            tag.route() != Route::Unroutable && message.offset().get() < self.list.frontier();
+        let (Some(keys), true) = (&self.list.keys, is_described) else {
             return Lookup::Unfinished;
         };
-        let tag = target.into_tag(0);
         let hash = match config.former_order(keys.routing) {
-            Some(order) => hash_under(order, message, &tag, epoch, config, keys.salt),
-            None => Some(tag.lane_name(message, epoch).stable_hash(keys.salt)),
+            Some(order) => hash_under(order, message, tag, epoch, config, keys.salt),
+            None => Some(tag.listed_name(message, epoch).stable_hash(keys.salt)),
         };
         hash.map_or(Lookup::Unfinished, |hash| {
             self.look_up_hash(message.offset(), hash, tag.tenant(), epoch)

@@ -9,16 +9,13 @@
 //! The metadata can also carry the *crash mark*, in which crash isolation records what it needs to
 //! find a message that kills the process.
 
-use std::time::{Duration, Instant};
-
 use keylane_source::{Commit, SourceError};
 
 use super::{Queue, Reading, State};
-use crate::health::{Problem, ProblemKind};
 use crate::observer::Event;
 use crate::pipeline::in_memory;
 use crate::pipeline::pull::backpressure::Used;
-use crate::pipeline::pull::commit::CommitOutcome;
+use crate::pipeline::pull::commit::{CommitOutcome, Next};
 use crate::pipeline::pull::context::StepContext;
 use crate::pipeline::shard::micros;
 use crate::pipeline::shared::epoch::Phase;
@@ -47,15 +44,6 @@ impl Queue {
         }
     }
 
-    /// Counts the outputs that wait for their commit against the byte budget.
-    fn count_outputs(&mut self, cx: &mut StepContext<'_>) {
-        if !self.has_budget() {
-            return;
-        }
-        let Some(reading) = self.reading_mut() else { return };
-        cx.backpressure.count_outputs(&mut reading.account, reading.epoch.outputs.bytes());
-    }
-
     /// Returns whether the queue may have something new to commit, and clears that flag.
     pub(in crate::pipeline) fn take_may_need_commit(&mut self) -> bool {
         std::mem::take(&mut self.may_need_commit)
@@ -76,40 +64,28 @@ impl Queue {
         if cx.is_stopping || matches!(self.state, State::Closing(_)) {
             self.commits.begin_final_commit(cx.now);
         }
+        self.send_outputs(cx);
         if self.commits.committer().is_in_flight() {
             return;
         }
-        let room = self.metadata_room(cx);
-        let config = cx.config;
-        let bytes_max =
-            cx.source.transactions().map(|transactions| transactions.commit_bytes_max());
-        let next = self.with_snapshot(cx.shards, cx.is_stopping, |commits, snapshot| {
-            commits.choose_next(snapshot, room, bytes_max, config)
-        });
-        let Some(mut next) = next else { return };
-        // Add the crash mark, if crash isolation is on.
-        next.choice.text = self.with_mark(next.choice.text, cx);
+        let Some(next) = self.next_commit(cx) else { return };
         if let Some(Reading { epoch, tracker: Some(tracker), .. }) = self.state.reading() {
             self.commits.send(next, epoch, tracker, cx);
         }
     }
 
-    /// Returns a health problem if outputs cannot be written because the commit metadata has no
-    /// room to cover their messages. The outputs must have waited for at least the `after`
-    /// duration.
-    pub(super) fn output_problem(&self, now: Instant, after: Duration) -> Option<Problem> {
-        let (messages, since) = self.reading()?.epoch.outputs.withheld()?;
-        let lasting = now.saturating_duration_since(since);
-        if lasting < after {
-            return None;
-        }
-        let what = format!(
-            "{}: the outputs of {messages} finished messages wait, because the commit metadata has no \
-             room for all unfinished keys before them (unblock or dead-letter those, turn on \
-             `metadata_by_key`, or raise `metadata_max` and the broker's `offset.metadata.max.bytes`)",
-            self.id
-        );
-        Some(Problem::new(ProblemKind::Standstill, Some(self.id), what).lasting(lasting))
+    /// Chooses a commit for the messages that are finished now.
+    pub(super) fn choose_commit(&mut self, cx: &mut StepContext<'_>) -> Option<Next> {
+        let room = self.metadata_room(cx);
+        let config = cx.config;
+        let bytes_max =
+            cx.source.transactions().map(|transactions| transactions.commit_bytes_max());
+        let mut next = self.with_snapshot(cx.shards, cx.is_stopping, |commits, snapshot| {
+            commits.choose_next(snapshot, room, bytes_max, config)
+        })?;
+        // Add the crash mark, if crash isolation is on.
+        next.choice.text = self.with_mark(next.choice.text, cx);
+        Some(next)
     }
 
     /// Handles the broker's response to a commit.
@@ -132,14 +108,8 @@ impl Queue {
         }
         let outcome = self.commits.handle_response(commit, result, cx.now, &mut cx.numbers.random);
         self.release_lock_if_committed(cx);
-        // Pass the result to the output buffer even if the commit is from the previous epoch,
-        // because this epoch may have taken over that epoch's outputs.
-        let epoch = self.reading().map(|reading| &*reading.epoch).or(self.suspended_epoch());
-        if sent_at.is_some()
-            && let Some(epoch) = epoch
-        {
-            epoch.outputs.on_commit_result(error.is_none());
-            self.count_outputs(cx);
+        if sent_at.is_some() {
+            self.update_outputs(cx, |buffer| buffer.on_commit_result(error.is_none()));
         }
         match outcome {
             CommitOutcome::Late | CommitOutcome::Stored => {}
@@ -197,8 +167,12 @@ impl Queue {
         }
     }
 
-    /// Returns whether the broker has acknowledged the queue's current watermark and metadata.
+    /// Returns whether the broker has acknowledged the queue's outputs, and its current watermark
+    /// and metadata.
     pub(in crate::pipeline) fn is_stored(&mut self, cx: &StepContext<'_>) -> bool {
+        if self.has_unsent_outputs() {
+            return false;
+        }
         if self.watermark().is_none() {
             return true;
         }
@@ -223,6 +197,9 @@ impl Queue {
         self.keep_census(cx.shards, cx.config);
         if let Some(reading) = self.reading() {
             reading.epoch.move_to(Phase::Fenced);
+        }
+        if self.has_unsent_outputs() {
+            return; // No time is left to store them and then commit.
         }
         let watermark = self.watermark();
         if let Some(watermark) = watermark.filter(|mark| self.commits.committer().lags(*mark)) {

@@ -110,7 +110,7 @@ impl Queue {
         // With transactional outputs, the room reserved for the crash mark must leave enough for
         // the stored list of finished messages. An owner without crash marks may have written a
         // longer list, and shortening it would duplicate outputs.
-        let has_outputs = self.reading().is_some_and(|it| it.epoch.outputs.is_supported());
+        let has_outputs = self.reading().is_some_and(|it| it.epoch.outputs.is_transactional());
         let stored = if has_outputs { self.commits.committer().stored().list().len() } else { 0 };
         (most - RESERVED.min(most / 2)).max(stored).min(most)
     }

@@ -141,6 +141,7 @@ impl Queue {
             let what = format!("{id}: {QUEUE_PAUSED}");
             problems.push(problem(ProblemKind::Paused, what).lasting(lasting));
         }
+        problems.extend(self.sending_problem(now, SLOW_COMMIT));
         self.commit_problems(now, problems);
         if let Some((what, lasting)) =
             self.reading().and_then(|it| it.account.stall.problem(now, after))
@@ -212,5 +213,16 @@ impl Queue {
             commit_error,
             not_read,
         })
+    }
+}
+
+impl WaitsFor {
+    pub(super) fn description(self) -> &'static str {
+        match self {
+            Self::Lock => "its lock",
+            Self::Lease => "the group to confirm this member",
+            Self::CommittedOffset => "its committed offset",
+            Self::Start => "its start position",
+        }
     }
 }

@@ -242,9 +242,12 @@ impl Queue {
         Some(held_until.map_or(request_at, |until| until.min(request_at)))
     }
 
-    /// Returns whether the broker may hold the lock, and no commit in flight prevents its release.
+    /// Returns whether the broker may hold the lock, and no commit or output in flight prevents its
+    /// release.
     pub(in crate::pipeline) fn has_free_lock(&self) -> bool {
-        self.lock.at_broker != AtBroker::Nothing && !self.commits.committer().is_in_flight()
+        self.lock.at_broker != AtBroker::Nothing
+            && !self.commits.committer().is_in_flight()
+            && !self.commits.sending().may_overlap()
     }
 
     /// Stops renewing the lock. If no call is running (`is_idle`), also releases the lock at the
@@ -260,7 +263,8 @@ impl Queue {
         self.release_lock_if_committed(cx);
     }
 
-    /// Completes a pending release, unless a commit could still overwrite the next owner's.
+    /// Completes a pending release, unless a commit or an output could still follow the next
+    /// owner's.
     pub(super) fn release_lock_if_committed(&mut self, cx: &mut StepContext<'_>) {
         if self.lock.at_broker != AtBroker::ReleaseAfterCommit || !self.has_free_lock() {
             return;

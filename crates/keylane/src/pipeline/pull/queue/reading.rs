@@ -115,10 +115,14 @@ impl Reading {
 
     /// Checks the inherited list against the routing, unless the evidence would be unreliable.
     pub(super) fn check_inherited_order(&mut self, cx: &StepContext<'_>) {
-        // A replay stores outputs twice. Without `route_by`, that is too high a price for a change
-        // of mode, under whose old rules the order was valid.
-        let may_replay = cx.config.route_by.is_some() || !self.epoch.outputs.is_supported();
-        if may_replay && cx.order.finishes_keys_in_order() {
+        if !cx.order.finishes_keys_in_order() {
+            return;
+        }
+        // A replay stores transactional outputs twice. Without `route_by`, that is too high a price
+        // for a change of mode, under whose old rules the order was valid.
+        if cx.config.route_by.is_none() && self.epoch.outputs.is_transactional() {
+            self.inherited.find_overtaking();
+        } else {
             self.inherited.check_order();
         }
     }

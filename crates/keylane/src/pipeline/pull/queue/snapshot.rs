@@ -64,7 +64,7 @@ impl Queue {
     /// Records the unfinished keys for the epoch's last commits, before the shards drop its
     /// messages.
     pub(super) fn keep_census(&mut self, shards: &Shards, config: &Config) {
-        let is_used = self.reading().is_some_and(|it| self.commits.lists_keys(&it.epoch, config));
+        let is_used = self.commits.lists_keys(config);
         if let Some(reading) = self.reading_mut().filter(|it| is_used && it.unfinished() > 0) {
             reading.census = reading.take_census(shards, usize::MAX).or(reading.census.take());
         }

@@ -21,6 +21,7 @@ use crate::pipeline::route::order::Order;
 use crate::pipeline::route::router::Router;
 use crate::pipeline::shard::latencies;
 use crate::pipeline::shared::Shared;
+use crate::pipeline::shared::outputs::Cause;
 use crate::time::Clock;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -213,7 +214,8 @@ impl Rig {
         let output = Output::to("out").with_key(offset.to_string()).with_payload(vec![0; bytes]);
         let offset = Offset::new(offset).expect("it is small");
         let reading = self.queue.reading().expect("it is read");
-        reading.epoch.outputs.keep(offset, 0, vec![output]).expect("it is small enough");
+        let cause = Cause { offset, key: 0, size: 0 };
+        reading.epoch.outputs.keep(cause, vec![output]).expect("it is small enough");
     }
 
     /// Delivers an empty fetch, which advances the read position to `position`.

@@ -289,6 +289,18 @@ impl Tag {
         }
     }
 
+    /// Returns the name under which the epoch's commit metadata lists the message.
+    pub(crate) fn listed_name<'a>(
+        &'a self,
+        message: &'a Message,
+        epoch: &Epoch,
+    ) -> LaneName<&'a [u8]> {
+        match epoch.lists_own_keys {
+            true => self.own_name(message, epoch),
+            false => self.lane_name(message, epoch),
+        }
+    }
+
     /// Returns the owned id of the message's lane.
     pub(crate) fn lane(&self, message: &Message, epoch: &Epoch) -> LaneId {
         let owned = |key| match message.key_bytes() {

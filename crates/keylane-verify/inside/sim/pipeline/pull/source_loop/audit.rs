@@ -56,8 +56,11 @@ impl SourceLoop {
     /// assigned queue, and a key's next messages from the spill file.
     fn audit_bytes(&self) -> Audited {
         let (bytes, max) = (self.backpressure.total().bytes, self.config.in_flight_bytes_max);
-        let has_outputs =
-            self.queues.iter().filter_map(Queue::reading).any(|it| it.epoch.outputs.is_supported());
+        let has_outputs = self
+            .queues
+            .iter()
+            .filter_map(Queue::reading)
+            .any(|it| it.epoch.outputs.is_transactional());
         // Spilling can raise the bytes in flight. If a message counted against `in_flight_max`, its
         // `OVERHEAD` bytes are added only when it is spilled. Allow that much for each spilled
         // message.

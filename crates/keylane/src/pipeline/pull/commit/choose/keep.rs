@@ -27,7 +27,7 @@ impl<'a> Kept<'a> {
     pub(super) fn new(snapshot: &Snapshot<'a>, room: Room) -> Option<Self> {
         let (keys, uncommitted_max) =
             (snapshot.inherited.list().by_tenant()?, room.uncommitted_max?);
-        if snapshot.epoch.outputs.is_supported() || snapshot.watermark.get() >= keys.frontier {
+        if snapshot.epoch.outputs.is_transactional() || snapshot.watermark.get() >= keys.frontier {
             return None;
         }
         let kept = Self { keys, snapshot: *snapshot };

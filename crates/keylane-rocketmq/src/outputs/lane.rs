@@ -1,0 +1,149 @@
+//! The outputs for one destination queue. A state machine without clock or I/O.
+//!
+//! A lane has one request in flight, because a broker runs concurrent requests in any order.
+//!
+//! A request without a response may still be stored, for example when a frozen broker resumes. Its
+//! outputs are sent again, but newer ones must not precede that late copy. So the lane first sends
+//! a single output. Once that is stored, the broker is reading its connections again, and the lane
+//! gives it [`SETTLE_TIME`] to finish the earlier requests.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+use keylane_source::{Output, QueueId};
+
+use super::encode;
+use super::topic::{Style, Topic};
+use crate::client::{PRODUCER_GROUP, now_ms};
+use crate::wire::request::{self, Request};
+
+/// By default, a broker drops a send that has waited for 200 ms.
+pub(super) const SETTLE_TIME: Duration = Duration::from_secs(1);
+
+/// The outputs of one batch for one topic or queue, each with its index in the batch.
+#[derive(Debug)]
+pub(super) struct Part {
+    /// The queue of the messages that have produced the batch.
+    pub(super) source: QueueId,
+    pub(super) deadline: Option<Instant>,
+    pub(super) outputs: VecDeque<(usize, Output)>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Lane {
+    parts: VecDeque<Part>,
+    /// How many of the first outputs are in flight, and the style of their request.
+    in_flight: Option<(usize, Style)>,
+    doubt: Doubt,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Doubt {
+    #[default]
+    None,
+    Unanswered,
+    SettlesAt(Instant),
+}
+
+impl Lane {
+    pub(super) fn push(&mut self, part: Part) {
+        self.parts.push_back(part);
+    }
+
+    pub(super) fn is_in_flight(&self) -> bool {
+        self.in_flight.is_some()
+    }
+
+    /// Returns whether the lane has outputs, and may send them now.
+    pub(super) fn is_ready(&mut self, now: Instant) -> bool {
+        if self.next_due().is_some_and(|at| at <= now) {
+            self.doubt = Doubt::None;
+        }
+        !self.parts.is_empty() && !self.is_in_flight() && self.next_due().is_none()
+    }
+
+    pub(super) fn next_due(&self) -> Option<Instant> {
+        let Doubt::SettlesAt(at) = self.doubt else { return None };
+        Some(at)
+    }
+
+    /// Removes the parts whose lock has expired. No request may be in flight.
+    pub(super) fn take_expired(&mut self, now: Instant) -> Vec<Part> {
+        let is_expired = |part: &Part| part.deadline.is_some_and(|at| at <= now);
+        let (expired, valid): (Vec<_>, _) = self.parts.drain(..).partition(is_expired);
+        self.parts = valid.into();
+        expired
+    }
+
+    /// Builds a request for the first outputs. Returns it with the earliest of their deadlines.
+    pub(super) fn send(&mut self, to: QueueId, topic: &Topic) -> (Request, Option<Instant>) {
+        let style = topic.style();
+        let bytes_max = if self.doubt == Doubt::None { topic.request_bytes_max() } else { 0 };
+        let first = &self.parts[0];
+        let key = encode::sharding_key(&first.outputs[0].1);
+        let fits = |part: &Part, output: &Output| {
+            style != Style::OneKey
+                || (part.source == first.source && encode::sharding_key(output) == key)
+        };
+        let mut body = Vec::new();
+        let mut scratch = Vec::new();
+        let mut deadline = None;
+        let mut count = 0;
+        let mut bytes = 0;
+        'parts: for part in &self.parts {
+            for (_, output) in &part.outputs {
+                bytes += encode::stored_size(output);
+                if count > 0 && (bytes > bytes_max || !fits(part, output)) {
+                    break 'parts;
+                }
+                encode::put(&mut body, output, &mut scratch);
+                count += 1;
+                deadline = deadline.into_iter().chain(part.deadline).min();
+            }
+        }
+        let request = request::send_encoded(PRODUCER_GROUP, to.into(), body.into(), 0, now_ms());
+        let request = match style {
+            Style::Plain => request,
+            Style::Transferred => request.transferred(),
+            Style::OneKey => request.sharded(key.unwrap_or(&first.source.to_string())),
+        };
+        self.in_flight = Some((count, style));
+        (request.without_creating_topic(), deadline)
+    }
+
+    /// Ends the request in flight. Returns the number of its outputs, and its style.
+    pub(super) fn end_request(&mut self) -> Option<(usize, Style)> {
+        self.in_flight.take()
+    }
+
+    pub(super) fn outputs(&self) -> impl Iterator<Item = &Output> {
+        self.parts.iter().flat_map(|part| &part.outputs).map(|(_, output)| output)
+    }
+
+    /// Drops the first `count` outputs, which are stored. Returns the sources of the parts that are
+    /// now complete.
+    pub(super) fn record_stored(&mut self, mut count: usize, now: Instant) -> Vec<QueueId> {
+        if self.doubt == Doubt::Unanswered {
+            self.doubt = Doubt::SettlesAt(now + SETTLE_TIME);
+        }
+        let mut complete = Vec::new();
+        while let (Some(part), 1..) = (self.parts.front_mut(), count) {
+            let stored = count.min(part.outputs.len());
+            part.outputs.drain(..stored);
+            count -= stored;
+            if part.outputs.is_empty() {
+                complete.push(part.source);
+                self.parts.pop_front();
+            }
+        }
+        complete
+    }
+
+    /// Removes all parts, because none may overtake outputs that have failed.
+    pub(super) fn fail(&mut self, is_in_doubt: bool) -> VecDeque<Part> {
+        if is_in_doubt {
+            self.doubt = Doubt::Unanswered;
+        }
+        std::mem::take(&mut self.parts)
+    }
+}
