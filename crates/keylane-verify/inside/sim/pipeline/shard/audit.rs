@@ -20,7 +20,8 @@ impl Shard {
         )?;
         for ticket in self.in_flight.outside().filter(|it| it.letter.is_none()) {
             let name = ticket.tag.lane_name(ticket.message, ticket.epoch);
-            ensure!(self.lanes.is_key_held(name), "{name:?} has a ticket, and its key is free");
+            let is_held = self.lanes.is_key_held(name, ticket.tag);
+            ensure!(is_held, "{name:?} has a ticket, and its key is free");
         }
         Ok(())
     }

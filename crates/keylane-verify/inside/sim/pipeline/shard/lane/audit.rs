@@ -1,7 +1,7 @@
 //! The invariant of a shard's lanes, for the simulator: each lane waits for an event that will
 //! occur.
 
-use super::{LaneName, LaneRef, LaneState, Lanes, Wait};
+use super::{LaneName, LaneRef, LaneState, Lanes, Tag, Wait};
 use crate::pipeline::audit::{Audited, ensure};
 
 impl Lanes {
@@ -48,7 +48,7 @@ impl Lanes {
         self.iter().map(lane).sum()
     }
 
-    pub(in crate::pipeline::shard) fn is_key_held(&self, name: LaneName<&[u8]>) -> bool {
-        self.keys.find(name).is_some_and(|key| self.keys[key].is_held)
+    pub(in crate::pipeline::shard) fn is_key_held(&self, name: LaneName<&[u8]>, tag: &Tag) -> bool {
+        self.keys.find(name, tag).is_some_and(|key| self.keys[key].is_held)
     }
 }
