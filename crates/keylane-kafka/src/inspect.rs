@@ -202,14 +202,29 @@ pub fn foreign_assignor(member: &KafkaSourceBuilder, timeout: Duration) -> Optio
         return None;
     }
     let properties = options.properties.for_client(&options.servers).ok()?;
-    let describe = if properties.tokens().is_some() {
-        groups::assignor::<true>
-    } else {
-        groups::assignor::<false>
-    };
-    let theirs = describe(member.client_config(), &properties, &options.group, timeout)?;
+    let list =
+        groups::describe(member.client_config(), &properties, &options.group, timeout).ok()?;
+    let live = list.groups().iter().find(|group| !group.members().is_empty())?;
+    let theirs = Some(live.protocol().to_owned()).filter(|name| !name.is_empty())?;
     let own = properties.get("partition.assignment.strategy").unwrap_or("range,roundrobin");
     own.split(',').all(|name| name.trim() != theirs).then_some(theirs)
+}
+
+/// Returns the client ids of the members of the group that `member` would join.
+pub(crate) fn members(
+    member: &KafkaSourceBuilder,
+    timeout: Duration,
+) -> Result<Vec<String>, SourceError> {
+    let options = member.options().map_err(failed)?;
+    let properties = options.properties.for_client(&options.servers).map_err(failed)?;
+    let list = groups::describe(member.client_config(), &properties, &options.group, timeout);
+    let list = list.map_err(failed)?;
+    let Some(group) = list.groups().first() else { return Ok(Vec::new()) };
+    // The broker lists a group of the new protocol, but this request describes it as absent.
+    if matches!(group.state(), "Dead" | "") {
+        return Err(failed("the members of a group with group.protocol=consumer cannot be listed"));
+    }
+    Ok(group.members().iter().map(|member| member.client_id().to_owned()).collect())
 }
 
 impl fmt::Debug for Inspector {

@@ -185,6 +185,11 @@ impl TopicClient for KafkaTopics {
         self.group_offsets(group, &queues)?.commit(offsets)
     }
 
+    fn members(&mut self, group: &str, queue: QueueId) -> Result<Vec<String>, SourceError> {
+        let builder = KafkaSource::builder(&self.servers, group).properties(&self.properties);
+        crate::inspect::members(&builder.assign([(queue.topic(), queue.index())]), LOOKUP_TIMEOUT)
+    }
+
     fn topic_setting(&mut self, topic: &str, name: &str) -> Result<Option<String>, SourceError> {
         self.lookup.topic_setting(topic, name, LOOKUP_TIMEOUT).map(Some).map_err(|code| {
             let acl = acl::to_describe_topic_configs(code, topic);

@@ -108,8 +108,8 @@ pub trait TopicClient {
         Err(unsupported("commit offsets"))
     }
 
-    /// Returns the client ids of a group's members, as the queue's broker lists them. Only
-    /// RocketMQ's client supports this.
+    /// Returns the client ids of a group's members, as the queue's broker lists them. Kafka
+    /// ignores the queue, and cannot list a group with `group.protocol=consumer`.
     ///
     /// # Errors
     ///

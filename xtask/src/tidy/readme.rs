@@ -1,6 +1,6 @@
 //! Checks that each Rust block in the README is a copy of an example that CI runs. A line `<!--
 //! example: PATH -->` precedes the block, which must equal that file without its module
-//! documentation and its `#![…]` lines.
+//! documentation, its `#![…]` lines and the test code at its end.
 
 use super::Finding;
 
@@ -31,17 +31,19 @@ pub(super) fn check(readme: &str, read: &dyn Fn(&str) -> Option<String>) -> Vec<
     findings
 }
 
-/// Returns an example's text without its module documentation and inner attributes.
+/// Returns an example's text without its module documentation, inner attributes and test code.
 fn body(file: &str) -> String {
     let is_head =
         |line: &&str| line.starts_with("//!") || line.starts_with("#![") || line.is_empty();
-    let lines: Vec<&str> = file.lines().skip_while(is_head).collect();
+    let lines: Vec<&str> =
+        file.lines().skip_while(is_head).take_while(|line| *line != "#[cfg(test)]").collect();
     lines.join("\n").trim().to_owned()
 }
 
 #[cfg(test)]
 mod tests {
-    const FILE: &str = "//! An example.\n#![expect(x)]\n\nuse a;\n\nfn main() {}\n";
+    const FILE: &str =
+        "//! An example.\n#![expect(x)]\n\nuse a;\n\nfn main() {}\n\n#[cfg(test)]\nb";
 
     fn check(readme: &str) -> Vec<String> {
         let read = |path: &str| (path == "a.rs").then(|| FILE.to_owned());

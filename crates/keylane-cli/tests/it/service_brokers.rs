@@ -5,9 +5,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
-use keylane_kafka::{KafkaProducer, Record};
-use keylane_rocketmq::{Client, Outgoing};
+use keylane_kafka::{KafkaProducer, KafkaSource, Record};
+use keylane_rocketmq::{Client, Config, Outgoing, RocketMqSource};
 use keylane_service::{Launch, Outcome, Output, Running, Service, Settings};
+use keylane_source::TopicClient;
+use rdkafka::ClientConfig;
+use rdkafka::admin::{AdminClient, AdminOptions, NewTopic, TopicReplication};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
@@ -15,6 +18,11 @@ use crate::brokers::{broker, kafka_topic};
 use crate::group::member::until;
 use crate::scenario::read_all;
 use crate::{Shell, assert_fields};
+
+// The stages select tests by the prefix `brokers::kafka`, so these modules contain none.
+#[cfg(unix)]
+mod notify;
+mod plain;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -121,7 +129,7 @@ fn kafka_gets_outputs_and_a_compressed_dead_letter_from_the_settings() {
     }
     let all = [
         ("kafka.servers", &*servers),
-        ("kafka.transactional_id", &topic),
+        ("kafka.enable_outputs", "true"),
         ("kafka.properties.compression.type", "zstd"),
         ("dead_letter_topic", &dead),
         ("stop_at_end", "true"),
@@ -193,4 +201,42 @@ fn rocketmq_is_sought_by_time() {
     until("a later time", || (now_ms() > between).then_some(()));
     send(6);
     seek_ahead_of_a_stuck_key(service(&topic, &[("rocketmq.servers", &servers)]), between);
+}
+
+#[test]
+#[cfg(unix)]
+fn kafka_routes_pass_an_outage_throttling_a_bad_message_a_deploy_and_a_kill() {
+    notify::run(notify::Broker::kafka);
+}
+
+#[test]
+#[cfg(unix)]
+fn rocketmq_routes_pass_an_outage_throttling_a_bad_message_a_deploy_and_a_kill() {
+    notify::run(notify::Broker::rocketmq);
+}
+
+#[test]
+fn kafka_members_on_the_plain_crate_are_reported_as_publishing_no_status() {
+    let Some((servers, topic)) = broker("KEYLANE_KAFKA") else { return };
+    let mut client = kafka_topic(&servers, &topic);
+    let state = format!("{topic}-state");
+    let admin: AdminClient<_> =
+        ClientConfig::new().set("bootstrap.servers", &servers).create().unwrap();
+    let new = NewTopic::new(&state, 1, TopicReplication::Fixed(1)).set("cleanup.policy", "compact");
+    // The request is sent at once; its effect is awaited below.
+    let _created = admin.create_topics([&new], &AdminOptions::new());
+    until("the state topic has a leader", || client.queues(&state).ok());
+    let source = KafkaSource::builder(&servers, &topic).subscribe([&topic]).build().unwrap();
+    plain::run(source, &format!("--kafka {servers}"), &topic);
+}
+
+#[test]
+fn rocketmq_members_on_the_plain_crate_are_reported_as_publishing_no_status() {
+    let Some((servers, topic)) = broker("KEYLANE_ROCKETMQ") else { return };
+    let client = Client::new([&servers]).unwrap();
+    client.create_topic(&topic, 1).unwrap();
+    client.create_topic(&format!("{topic}-state"), 1).unwrap();
+    let source =
+        RocketMqSource::new(Config::new([&servers], &topic).subscribe(&topic, "*")).unwrap();
+    plain::run(source, &format!("--rocketmq {servers}"), &topic);
 }

@@ -5,23 +5,33 @@ use std::time::Duration;
 
 use rdkafka::ClientConfig;
 use rdkafka::config::RDKafkaLogLevel;
+use rdkafka::error::KafkaResult;
+use rdkafka::groups::GroupList;
 use rdkafka::producer::{Producer, ThreadedProducer};
 
 use super::client::Deliveries;
 use crate::properties::Properties;
 
-/// Returns the assignor of a classic group that has members, if the broker reveals it in time.
-pub(crate) fn assignor<const TOKENS: bool>(
+/// Returns a list that holds the group if the broker knows it.
+pub(crate) fn describe(
+    config: ClientConfig,
+    properties: &Properties,
+    group: &str,
+    timeout: Duration,
+) -> KafkaResult<GroupList> {
+    let fetch = if properties.tokens().is_some() { fetch::<true> } else { fetch::<false> };
+    fetch(config, properties, group, timeout)
+}
+
+fn fetch<const TOKENS: bool>(
     mut config: ClientConfig,
     properties: &Properties,
     group: &str,
     timeout: Duration,
-) -> Option<String> {
+) -> KafkaResult<GroupList> {
     // Lower the log level, because a producer warns about each consumer property.
     config.set("log.queue", "false").set("log_level", "3").set_log_level(RDKafkaLogLevel::Error);
     let context = Deliveries::<TOKENS>::new(&Arc::default(), properties, false, None);
-    let client: ThreadedProducer<_> = config.create_with_context(context).ok()?;
-    let list = client.client().fetch_group_list(Some(group), timeout).ok()?;
-    let live = list.groups().iter().find(|it| !it.members().is_empty())?;
-    Some(live.protocol().to_owned()).filter(|name| !name.is_empty())
+    let client: ThreadedProducer<_> = config.create_with_context(context)?;
+    client.client().fetch_group_list(Some(group), timeout)
 }

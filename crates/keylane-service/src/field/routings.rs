@@ -34,3 +34,33 @@ impl Routings {
         (!own.is_empty()).then(|| stored_hash(&format!("routes\0{common}{own}")))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::field::Field;
+
+    fn stored(keys: &[(&str, Option<&str>)]) -> (Option<u32>, u32) {
+        let route = |(topic, key): &(&str, Option<&str>)| {
+            let routing = Routing { key: key.map(Field::json), ..Routing::default() };
+            ((*topic).to_owned(), Arc::new(routing))
+        };
+        let routings = Routings::new(Arc::default(), keys.iter().map(route));
+        (routings.version(), routings.fingerprint())
+    }
+
+    #[test]
+    fn the_stored_versions_change_with_a_routes_key_and_not_with_a_plain_route() {
+        let all = [
+            stored(&[]),
+            stored(&[("a", Some("/x")), ("b", None)]),
+            stored(&[("a", Some("/y")), ("b", None)]),
+            stored(&[("a", None), ("b", Some("/x"))]),
+        ];
+        for (index, one) in all.iter().enumerate() {
+            assert!(all[..index].iter().all(|other| one.0 != other.0 && one.1 != other.1));
+        }
+        assert_eq!(stored(&[("a", None), ("b", None)]), all[0]);
+        assert_eq!(stored(&[("c", None), ("a", Some("/x"))]), all[1]);
+    }
+}

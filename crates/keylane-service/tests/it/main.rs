@@ -15,6 +15,7 @@ mod newest;
 mod process;
 mod reference;
 mod released;
+mod routes;
 mod rules;
 #[cfg(feature = "schemas")]
 mod schemas;

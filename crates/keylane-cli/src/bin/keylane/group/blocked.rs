@@ -102,6 +102,8 @@ pub(super) fn list(flags: &ListFlags, json: bool) -> Result {
         count if count > limit => format!("more than {limit}; select some, or raise --limit"),
         count => count.to_string(),
     };
+    // Without a member's status, a count of zero would be a guess.
+    let is_known = !group.members.is_empty() || !found.is_empty();
     found.truncate(limit);
     if json {
         print_json(
@@ -113,10 +115,12 @@ pub(super) fn list(flags: &ListFlags, json: bool) -> Result {
         let keys = found.into_iter().map(|(_, key)| key).collect();
         match selection.is_everything() && causes(&group).len() > 1 {
             true => print_by_cause(&group, &selection, keys)?,
-            false => print_keys(&keys, false)?,
+            false => print_keys(&group, &keys, false)?,
         }
     }
-    note(&format!("blocked keys: {summary}"));
+    if is_known {
+        note(&format!("blocked keys: {summary}"));
+    }
     match (is_complete, &flags.partition) {
         (false, _) => Err(Failure::Check("the list is incomplete".to_owned())),
         (true, Some(_)) => Ok(()),
@@ -140,7 +144,7 @@ fn print_by_cause(group: &Group, all: &Selection, mut others: Vec<BlockedKey>) -
     }
     keys.append(&mut others);
     keys.truncate(all.enough - 1);
-    print_keys(&keys, true)?;
+    print_keys(group, &keys, true)?;
     print_causes(group)?;
     if causes.iter().any(|cause| cause.keys > PER_CAUSE as u64) {
         note(&format!(
@@ -155,6 +159,8 @@ fn causes(group: &Group) -> Vec<Cause> {
 }
 
 pub(super) fn print_causes(group: &Group) -> Result {
+    let noun = group.tenant_noun();
+    let tenant = noun.to_uppercase();
     let cells = |it: &Cause| {
         [
             text(&it.id),
@@ -164,7 +170,7 @@ pub(super) fn print_causes(group: &Group) -> Result {
             words(
                 &it.tenant_state
                     .as_ref()
-                    .map_or(it.state.clone(), |state| format!("tenant {state}")),
+                    .map_or(it.state.clone(), |state| format!("{noun} {state}")),
             ),
             name::cell(&it.key),
             cut(it.error.as_ref(), 200),
@@ -172,11 +178,12 @@ pub(super) fn print_causes(group: &Group) -> Result {
     };
     let causes = causes(group);
     separate(&causes)?;
-    let header = ["CAUSE", "BLOCKED-KEYS", "WAITING", "TENANT", "STATE", "SUCH-AS", "ERROR"];
-    print_table(header, &["TENANT", "ERROR"], causes.iter().map(cells))
+    let header = ["CAUSE", "BLOCKED-KEYS", "WAITING", &tenant, "STATE", "SUCH-AS", "ERROR"];
+    print_table(header, &[&tenant, "ERROR"], causes.iter().map(cells))
 }
 
-fn print_keys(keys: &[BlockedKey], has_causes: bool) -> Result {
+fn print_keys(group: &Group, keys: &[BlockedKey], has_causes: bool) -> Result {
+    let tenant = group.tenant_noun().to_uppercase();
     let cells = |it: &BlockedKey| {
         [
             name::cell(&it.key),
@@ -195,7 +202,7 @@ fn print_keys(keys: &[BlockedKey], has_causes: bool) -> Result {
     };
     let header = [
         "KEY",
-        "TENANT",
+        &tenant,
         "PARTITION",
         "OFFSET",
         "STATE",
@@ -207,7 +214,7 @@ fn print_keys(keys: &[BlockedKey], has_causes: bool) -> Result {
         "TENANT-HEX",
         "KEY-HEX",
     ];
-    print_table(header, &["TENANT", "CAUSE", "TENANT-HEX", "KEY-HEX"], keys.iter().map(cells))
+    print_table(header, &[&tenant, "CAUSE", "TENANT-HEX", "KEY-HEX"], keys.iter().map(cells))
 }
 
 pub(super) fn unblock(flags: &UnblockFlags, json: bool) -> Result {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use keylane_cli::{Failure, Result};
 use keylane_service::operator::Operator;
+use keylane_source::QueueId;
 
 use crate::connection::Connection;
 use crate::output::note;
@@ -87,13 +88,42 @@ impl Broker {
             .map_err(|error| Failure::Other(error.to_string()))?;
         match operator.knows_group() {
             Ok(true) => {}
-            Err(refusal) if !self.may_be_new => return Err(unknown_group(refusal)),
+            Err(refusal) if !self.may_be_new => {
+                return Err(match self.member_count() {
+                    Ok(count @ 1..) => Failure::Check(self.without_status(count)),
+                    _ => unknown_group(refusal),
+                });
+            }
             _ => note(&format!(
                 "warning: {topic} has no record of a member of group {:?}",
                 self.group
             )),
         }
         Ok(operator)
+    }
+
+    /// Asks the broker how many members the group has, whether or not they publish a status.
+    pub(super) fn member_count(&self) -> Result<usize> {
+        let mut client = self.connection.open()?;
+        let queues = match self.is_rocketmq {
+            // A member's heartbeat creates this topic on each broker that the member uses.
+            true => match client.queue_ids(&format!("%RETRY%{}", self.group)) {
+                Err(error) if !error.is_retryable() => Vec::new(),
+                queues => queues?,
+            },
+            false => vec![QueueId::new("any", 0)],
+        };
+        queues.first().map_or(Ok(0), |queue| Ok(client.members(&self.group, *queue)?.len()))
+    }
+
+    /// Describes `count` members that the broker lists and that this command cannot see.
+    pub(super) fn without_status(&self, count: usize) -> String {
+        format!(
+            "the broker lists members of group {:?} ({count}), but they publish no status: a \
+             service or a forwarder does so through its state topic or --admin, and a program on \
+             the plain crate has `Consumer::blocked_keys` and `Consumer::metrics` instead",
+            self.group
+        )
     }
 }
 

@@ -69,7 +69,8 @@ impl ChangeFlags {
         json: bool,
     ) -> Result {
         if group.members.is_empty() {
-            return Err(Failure::Check(format!("cannot {what}: no member is running")));
+            let why = group.hidden_members().unwrap_or_else(|| "no member is running".to_owned());
+            return Err(Failure::Check(format!("cannot {what}: {why}")));
         }
         let changes =
             group.members.iter().map(|it| Change::new(&it.address, what, command.clone()));

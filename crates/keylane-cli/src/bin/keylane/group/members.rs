@@ -11,8 +11,7 @@ use keylane_service::operator::{MemberStatus, Partition, Refusal, split_queue};
 use keylane_source::text_file::{self, Kind};
 
 use super::address::{Address, Name};
-use super::broker::BrokerFlags;
-
+use super::broker::{Broker, BrokerFlags};
 use super::client::{Client, Relay};
 use super::shared::Shared;
 use crate::output::note;
@@ -50,6 +49,8 @@ pub(super) struct Group {
     pub(super) missing: Vec<(String, String)>,
     /// The group's shared state, or `None` unless all members have the same state topic.
     pub(super) shared: Option<Shared>,
+    /// The broker, if the group was reached through its state topic.
+    broker: Option<Broker>,
 }
 
 pub(super) struct Member {
@@ -72,20 +73,35 @@ impl GroupFlags {
         };
         match topic {
             Some(topic) => self.read_topic(&topic),
-            None if self.broker.is_given() => Err(Failure::Usage(
-                "--state-topic goes together with --group and the broker; without one, use --admin"
-                    .to_owned(),
-            )),
+            None if self.broker.is_given() => Err(self.without_state_topic()?),
             None => self.query_members(self.names(variable)?).map(Group::with_other_members),
         }
     }
 
+    /// Explains why the broker alone does not lead to the members.
+    fn without_state_topic(&self) -> Result<Failure> {
+        let broker = self.broker.read()?;
+        let usage =
+            "--state-topic goes together with --group and the broker; without one, use --admin";
+        Ok(match broker.member_count() {
+            Ok(count @ 1..) => Failure::Check(broker.without_status(count)),
+            _ => Failure::Usage(usage.to_owned()),
+        })
+    }
+
     fn read_topic(&self, topic: &str) -> Result<Group> {
-        let (operator, mut members) =
-            (self.broker.read()?.read_state(topic, self.timeout)?, Vec::new());
+        let broker = self.broker.read()?;
+        let operator = broker.read_state(topic, self.timeout)?;
+        let mut members = Vec::new();
         let shared = Shared::new(operator.members(), Address::Topic(topic.into()), &mut members);
         let client = Client::new(None, self.timeout).with_relay(Relay::Topic(operator));
-        Ok(Group { client, members, missing: Vec::new(), shared: Some(shared) })
+        Ok(Group {
+            client,
+            members,
+            missing: Vec::new(),
+            shared: Some(shared),
+            broker: Some(broker),
+        })
     }
 
     /// Requests every member's status, and reports those that do not respond on standard error.
@@ -116,7 +132,7 @@ impl GroupFlags {
         missing.iter().for_each(|(name, error)| note(&format!("no status from {name}: {error}")));
         match members.is_empty() {
             true => Err(Failure::Other("no member responded".to_owned())),
-            false => Ok(Group { client, members, missing, shared: None }),
+            false => Ok(Group { client, members, missing, shared: None, broker: None }),
         }
     }
 
@@ -203,6 +219,25 @@ impl Group {
             Err(refusal) => note(&format!("no list of the other members from {via}: {refusal}")),
         }
         Self { client: self.client.with_relay(Relay::Member(via)), ..self }
+    }
+
+    /// Asks the broker about a group in which no member has a status. Returns `None` if the group
+    /// has a member with a status, or no member at all.
+    pub(super) fn hidden_members(&self) -> Option<String> {
+        let broker = self.broker.as_ref().filter(|_| self.members.is_empty())?;
+        match broker.member_count() {
+            Ok(0) => None,
+            Ok(count) => Some(broker.without_status(count)),
+            Err(failure) => Some(format!(
+                "no member publishes a status, and the broker does not say whether any runs: {failure}"
+            )),
+        }
+    }
+
+    /// Returns what the members call a tenant. With routes, each route is one.
+    pub(super) fn tenant_noun(&self) -> &'static str {
+        let has_routes = self.members.iter().any(|member| !member.status.routes.is_empty());
+        if has_routes { "route" } else { "tenant" }
     }
 
     /// Fails if a member did not respond; `consequence` says what that means for the result.

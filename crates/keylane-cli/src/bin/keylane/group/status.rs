@@ -42,6 +42,7 @@ pub(super) fn run(flags: &Flags, json: bool) -> Result {
         print_mixed_versions(&group)?;
         print_problems(&group)?;
         blocked::print_causes(&group)?;
+        print_routes(&group)?;
         print_tenants(&group)?;
         let rules = rules::merged(&group);
         separate(&rules)?;
@@ -211,9 +212,45 @@ fn print_problems(group: &Group) -> Result {
     print_table(["MEMBER", "KIND", "FOR", "PROBLEM"], &["FOR"], rows)
 }
 
-fn print_tenants(group: &Group) -> Result {
+fn print_routes(group: &Group) -> Result {
     let mut rows = Vec::new();
     for Member { address, status } in &group.members {
+        rows.extend(status.routes.iter().map(|route| {
+            [
+                address.to_string(),
+                text(&route.route),
+                words(&route.state),
+                text(route.waiting),
+                text(route.running),
+                duration(route.age),
+                text(route.succeeded),
+                text(route.failed),
+                text(route.dead_lettered),
+                cut(route.error.as_ref(), 200),
+            ]
+        }));
+    }
+    separate(&rows)?;
+    let header = [
+        "MEMBER",
+        "ROUTE",
+        "STATE",
+        "WAITING",
+        "RUNNING",
+        "OLDEST",
+        "DELIVERED",
+        "FAILED",
+        "DEAD-LETTERED",
+        "ERROR",
+    ];
+    print_table(header, &["ERROR"], rows)
+}
+
+fn print_tenants(group: &Group) -> Result {
+    let mut rows = Vec::new();
+    // The tenants of a member with routes are those routes.
+    let members = group.members.iter().filter(|member| member.status.routes.is_empty());
+    for Member { address, status } in members {
         let shown = status.tenants.iter().take(SHOWN);
         let more = more(status.tenants_total, shown.len());
         rows.extend(shown.map(|it| {

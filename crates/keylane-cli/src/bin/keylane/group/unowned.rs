@@ -38,6 +38,7 @@ impl Group {
 
     /// Fails if a member did not respond, a partition has no owner, or no member runs.
     pub(super) fn require_owners(&self, unowned: &[Unowned], consequence: &str) -> Result {
+        let hidden = self.hidden_members();
         let what = match unowned.len() {
             0 if self.members.is_empty() => "no member is running".to_owned(),
             0 => return self.require_all(consequence),
@@ -47,6 +48,11 @@ impl Group {
                 let names: Vec<_> = names.chain(more).collect();
                 format!("no responding member owns {}", names.join(", "))
             }
+        };
+        let what = match hidden {
+            Some(hidden) if unowned.is_empty() => hidden,
+            Some(hidden) => format!("{what}; {hidden}"),
+            None => what,
         };
         if let Err(failure) = self.require_all(&what) {
             return Err(Failure::Check(format!("{failure}; {consequence}")));
