@@ -21,6 +21,7 @@ documents! {
     kafka_outputs "docs/kafka/outputs.md"
     listeners "docs/guide/listeners.md"
     order "docs/guide/order.md"
+    outputs "docs/guide/outputs.md"
     rocketmq_logins "docs/rocketmq/logins.md"
     service "docs/service/service.md"
     kafka "docs/guide/kafka.md"
