@@ -16,7 +16,7 @@ pub(crate) struct Inbox {
     state: Mutex<State>,
     changed: Condvar,
     /// The inbox of the source that reads this topic together with others.
-    parent: OnceLock<Arc<Inbox>>,
+    parent: OnceLock<Arc<Self>>,
 }
 
 #[derive(Debug)]

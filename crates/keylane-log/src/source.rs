@@ -265,7 +265,8 @@ impl LogSource {
         self.pending_requests -= events.len() - before;
         // For a released queue, drop lookup results and report only commit results.
         events.retain(|event| match event {
-            SourceEvent::LookedUp { queue, .. } => {
+            // The list can also hold the events of another topic's source.
+            SourceEvent::LookedUp { queue, .. } if queue.topic() == self.topic() => {
                 self.queues[queue.index() as usize].reading != Reading::Released
             }
             _ => true,

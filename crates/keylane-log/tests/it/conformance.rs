@@ -2,7 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "this is part of the tests")]
 
-use keylane_log::{Log, LogSource};
+use keylane_log::{Log, LogSource, LogTopicsSource};
 use keylane_source::{Offset, Position, QueueId, Source, Watermark};
 use keylane_testkit::conformance::{Capabilities, Capability, Fixture, Record};
 use keylane_testkit::source_conformance;
@@ -83,3 +83,48 @@ impl Fixture for LogFixture {
 }
 
 source_conformance!(LogFixture);
+
+/// Reads the topic beside an idle one. The suite's rules need all its queues in one topic.
+struct TopicsFixture(LogFixture);
+
+impl Fixture for TopicsFixture {
+    type Source = LogTopicsSource;
+
+    fn new(queues: u32) -> Self {
+        let fixture = LogFixture::new(queues);
+        fixture.log.create_topic("idle", 1).unwrap();
+        Self(fixture)
+    }
+
+    fn capabilities() -> Capabilities {
+        LogFixture::capabilities()
+    }
+
+    fn queues(&self) -> Vec<QueueId> {
+        self.0.queues()
+    }
+
+    fn produce(&mut self, queue: QueueId, record: Record) -> Offset {
+        self.0.produce(queue, record)
+    }
+
+    fn source(&mut self) -> LogTopicsSource {
+        self.0.log.topics_source(&["t", "idle"], "group").unwrap()
+    }
+
+    fn stored(&mut self, queue: QueueId) -> Option<Watermark> {
+        self.0.stored(queue)
+    }
+
+    fn trim(&mut self, queue: QueueId, begin: Position) {
+        self.0.trim(queue, begin);
+    }
+
+    fn move_offset(&mut self, queue: QueueId, to: Position) {
+        self.0.move_offset(queue, to);
+    }
+}
+
+mod several_topics {
+    keylane_testkit::source_conformance!(super::TopicsFixture);
+}
