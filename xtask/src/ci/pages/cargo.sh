@@ -7,7 +7,7 @@ add)
     shift
     while (($#)); do
         case $1 in
-        -q) ;;
+        -q | --dev) ;;
         --features) shift ;;
         --path) test -f "$2/Cargo.toml" ;;
         *) name=${1##*/} && cat "$LIBRARIES/${name//-/_}" >> libraries ;;
@@ -27,6 +27,10 @@ run)
         rustc --edition=2024 -Dwarnings --crate-name "$name" -o "$name" @libraries "$source"
     fi
     exec "./$name"
+    ;;
+test)
+    rustc --edition=2024 -Dwarnings --test -o unit-tests @libraries src/main.rs
+    exec ./unit-tests -q
     ;;
 *) exec "$REAL_CARGO" "$@" ;;
 esac
