@@ -61,7 +61,7 @@ impl Shard {
         if self.fill_from_returned(fill) {
             return;
         }
-        let pending_first = pending_first && !self.lanes.has_urgent();
+        let pending_first = self.scheduler.puts_pending_first(pending_first, &self.lanes);
         if self.scheduler.gathers() && fill.call.is_empty() && !self.lanes.has_ready() {
             self.sort_pending(usize::MAX, fill.now);
         }

@@ -14,6 +14,9 @@ const ROUND: u64 = 128;
 /// If busy keys would otherwise get all of a shard's calls, every n-th call goes to other keys.
 /// This constant is n.
 const BUSY_ROUND: u64 = 8;
+/// While parts of failed batches go first, every n-th call still goes to pending messages. This
+/// constant is n. It lets a batch of the default size be retried without interruption.
+const URGENT_ROUND: u64 = 40;
 /// A key is in a burst once its score reaches this value. The score, in `Scheduler::streak`,
 /// measures how much the key dominates recent calls.
 const STREAK: usize = 32;
@@ -30,6 +33,8 @@ pub(super) struct Scheduler {
     pending_first: bool,
     /// Consecutive calls that were chosen while a busy key was ready.
     busy_calls: u64,
+    /// Consecutive calls that were chosen while part of a failed batch was ready.
+    urgent_calls: u64,
     /// The hash of the key that dominates the recent calls, and that key's score. The key's own
     /// calls raise the score, and calls for other keys lower it.
     streak: (u64, usize),
@@ -57,6 +62,7 @@ impl Scheduler {
             lingering_since: None,
             pending_first: false,
             busy_calls: 0,
+            urgent_calls: 0,
             streak: (0, 0),
             burst_from,
             rotates_keys: false,
@@ -95,6 +101,17 @@ impl Scheduler {
         } else {
             0
         })
+    }
+
+    /// Returns whether pending messages go first in the next call. `is_due` is what
+    /// [`next_fill_order`](Self::next_fill_order) has chosen, which parts of failed batches override.
+    pub(super) fn puts_pending_first(&mut self, is_due: bool, lanes: &Lanes) -> bool {
+        if !lanes.has_urgent() {
+            self.urgent_calls = 0;
+            return is_due;
+        }
+        self.urgent_calls += 1;
+        self.urgent_calls.is_multiple_of(URGENT_ROUND)
     }
 
     /// Chooses the order for the next call. `calls` is the number of calls started so far.
