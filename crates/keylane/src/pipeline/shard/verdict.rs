@@ -23,7 +23,7 @@ use crate::pipeline::shared::outputs::{self, Declined};
 use crate::text::{capped, error_chain};
 
 const NO_OUTPUTS: &str = "the listener has returned outputs, but the source stores none; Kafka \
-    needs `enable_outputs`, or in a service the setting kafka.outputs";
+    needs `enable_outputs`, or in a service the setting kafka.enable_outputs";
 
 /// The result for one message of a call.
 #[derive(Debug)]
