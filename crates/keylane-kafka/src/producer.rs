@@ -26,7 +26,7 @@ mod record;
 mod sibling;
 
 pub use builder::KafkaProducerBuilder;
-pub(crate) use builder::OWNED;
+pub(crate) use builder::{BULK_LINGER, OWNED};
 pub use bulk::Bulk;
 use client::{Delivery, ErasedProducer, FirstFailure, Undelivered};
 use receipt::Receipt;

@@ -31,11 +31,16 @@ const DEFAULTS: &[(&str, &str)] = &[
     ("enable.idempotence", "true"),
     // Match the Java producer: partition by murmur2 of the key, or randomly without a key.
     ("partitioner", "murmur2_random"),
-    ("linger.ms", "5"),
+    // A caller waits for its message, so a linger would add to each call. Messages still share a
+    // request if they arrive while the connection is busy.
+    ("linger.ms", "0"),
     // Leave the size limit to the topic. librdkafka's default of 1,000,000 is below the defaults of
     // both the Java producer and topics. `batch.size` still limits batches.
     ("message.max.bytes", "1000000000"),
 ];
+
+/// The linger where nobody waits for single messages. It is librdkafka's default.
+pub(crate) const BULK_LINGER: (&str, &str) = ("linger.ms", "5");
 
 /// Additional defaults for a transactional producer.
 const TRANSACTIONAL: &[(&str, &str)] = &[
@@ -46,6 +51,7 @@ const TRANSACTIONAL: &[(&str, &str)] = &[
     // A transaction that closely follows another is refused until the coordinator has finished that
     // one, which takes milliseconds. The backoff doubles with each retry.
     ("retry.backoff.ms", "10"),
+    BULK_LINGER,
 ];
 
 /// librdkafka's default for `batch.size`.
@@ -80,9 +86,9 @@ impl KafkaProducerBuilder {
 
     /// Sets a librdkafka property. These defaults differ from librdkafka's: `enable.idempotence` is
     /// `true`, `partitioner` is `murmur2_random` (as in the Java client), `message.max.bytes` is
-    /// 1000000000 (so the topic's limit applies), `message.timeout.ms` is 10000 (30000 for
-    /// `send_all`) plus `linger.ms`, `topic.metadata.propagation.max.ms` is 5000, and `client.id`
-    /// is `keylane`.
+    /// 1000000000 (so the topic's limit applies), `linger.ms` is 0 (5 for `send_all` and outputs),
+    /// `message.timeout.ms` is 10000 (30000 for `send_all`) plus any `linger.ms` that you set,
+    /// `topic.metadata.propagation.max.ms` is 5000, and `client.id` is `keylane`.
     ///
     /// Unless `enable.idempotence` is set explicitly, `acks=0`, `acks=1` or `retries=0` turns
     /// idempotence off, with a warning.
@@ -142,7 +148,7 @@ impl KafkaProducerBuilder {
 
     /// Configures the producer for `send_all`. librdkafka has no timeout per message.
     pub(super) fn for_bulks(self) -> Self {
-        self.with_default_timeout(BULK_TIMEOUT)
+        self.with_default_timeout(BULK_TIMEOUT).set_default(BULK_LINGER.0, BULK_LINGER.1)
     }
 
     fn with_default_timeout(self, timeout: Duration) -> Self {

@@ -6,7 +6,7 @@ use std::sync::mpsc;
 use keylane_source::{Message, SourceError};
 
 use super::{TIMEOUT, fatal};
-use crate::producer::NotStored;
+use crate::producer::{BULK_LINGER, NotStored};
 use crate::{KafkaProducer, KafkaProducerBuilder, Record};
 
 /// The batch size. It is small because a topic's size limit applies to whole batches. A larger
@@ -34,6 +34,7 @@ impl Publisher {
         // `send` limits the wait for each report instead, so a long queue of messages may drain slowly.
         let builder = builder
             .set_default("message.timeout.ms", "300000")
+            .set_default(BULK_LINGER.0, BULK_LINGER.1)
             .set("enable.idempotence", "true")
             .set("acks", "all")
             .set("retries", "2147483647")

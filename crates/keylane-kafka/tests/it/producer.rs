@@ -1,6 +1,7 @@
 //! Concurrent callers share one producer, and each learns of its own failures.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use keylane::{Consumer, ConsumerBuilder, Message, listen};
 use keylane_kafka::{KafkaProducer, KafkaSource, Record};
@@ -104,6 +105,22 @@ fn a_bulk_waits_for_its_messages_before_it_returns_the_callers_error() {
     });
     assert_eq!(sent.unwrap_err().to_string(), "prepare messages to send: no more input");
     Member::new(cluster.assigned(1)).until("it is stored", |member| member.count() == 1);
+}
+
+/// There is no linger, so only the busy connection can gather messages. The mock refuses every
+/// request after the first 50.
+#[test]
+fn sends_to_a_distant_broker_share_requests() {
+    let cluster = Cluster::new(1);
+    let producer = cluster.producer();
+    producer.send(record()).unwrap();
+    cluster.mock().broker_round_trip_time(1, Duration::from_millis(100)).unwrap();
+    let accepted = [RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR; 50];
+    cluster.fail(RDKafkaApiKey::Produce, &[&accepted[..], &[REFUSED; 50]].concat());
+    let sends: Vec<_> = (0..1_000).map(|_| producer.send_async(record())).collect();
+    for send in sends {
+        crate::real_broker::block_on(send).unwrap();
+    }
 }
 
 #[test]
