@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! export BILLING_TOPIC=orders BILLING_GROUP=billing BILLING_KAFKA__SERVERS=localhost:9092
-//! export BILLING_KAFKA__TRANSACTIONAL_ID=billing-0   # unique for each instance
+//! export BILLING_KAFKA__ENABLE_OUTPUTS=true
 //! RUST_LOG=info cargo run --example invoices --features kafka
 //! ```
 

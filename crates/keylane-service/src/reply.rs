@@ -5,8 +5,8 @@ use keylane::{BatchHandled, BatchOutcome, Handled, Outcome, Reply};
 use crate::intake::NOT_CALLED;
 use crate::rejected;
 
-const NO_OUTPUTS: &str = "the handler has returned outputs, but the source cannot store them; that \
-    needs Kafka and the setting kafka.transactional_id";
+const NO_OUTPUTS: &str = "the handler has returned outputs, but the source cannot store them; on \
+    Kafka, set kafka.enable_outputs";
 
 /// Converts a handler's replies into the engine's result types.
 #[derive(Debug, Clone, Copy)]

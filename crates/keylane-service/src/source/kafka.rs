@@ -39,6 +39,7 @@ struct Table {
     producer_properties: Properties,
     topic_pattern: Option<String>,
     assign: Vec<String>,
+    enable_outputs: Option<bool>,
     transactional_id: Option<String>,
     revoke_bound: Option<Time>,
     broker_session_timeout: Option<Time>,
@@ -72,6 +73,7 @@ pub(super) struct Kafka {
     producer: KafkaProducerBuilder,
     /// The properties that every client gets. If a property is listed twice, the later entry wins.
     connection: Vec<(String, String)>,
+    /// `None` without outputs, and empty for a generated id.
     transactional_id: Option<String>,
     letters: LettersTable,
 }
@@ -217,7 +219,10 @@ impl Kafka {
             consumer,
             producer,
             connection,
-            transactional_id: table.transactional_id,
+            transactional_id: match table.enable_outputs {
+                None => table.transactional_id,
+                Some(is_enabled) => is_enabled.then(|| table.transactional_id.unwrap_or_default()),
+            },
             letters: table.dead_letters,
         })
     }

@@ -108,13 +108,13 @@ struct SourceFlags {
     /// Shares rules, limits and pauses between the members of the group; it has one partition
     #[arg(long, value_name = "TOPIC")]
     state_topic: Option<String>,
-    /// Receives the body of each successful response exactly once; needs Kafka and --transactional-id
+    /// Receives the body of each successful response exactly once; needs Kafka
     #[arg(long, value_name = "TOPIC")]
     reply_topic: Option<String>,
     /// A larger reply fails its attempt [default: 990kB]
     #[arg(long, value_name = "SIZE")]
     reply_bytes_max: Option<String>,
-    /// Names this instance in Kafka's transactions; keep it across restarts
+    /// Names this instance in Kafka's transactions [default: a generated id]
     #[arg(long, value_name = "ID", conflicts_with_all = ["rocketmq", "log"])]
     transactional_id: Option<String>,
     /// Orders by this JSON field, a name or a JSON pointer; "/a,/b" takes the first that is present,

@@ -283,12 +283,12 @@ fn replies_refuse_loops_and_unsupported_settings() {
         ("KAFKA --topic t --state-topic out", "", "must differ"),
         ("KAFKA --topic t --batch 2", "", "conflicts with batch"),
         ("KAFKA --topic t", "mode = 'concurrent'", "order per key"),
-        ("--kafka ADDRESS --topic t", "", "needs kafka.transactional_id"),
+        ("KAFKA --topic t", "kafka.enable_outputs = false", "conflicts with kafka.enable_outputs"),
         ("--rocketmq ADDRESS --topic t", "", "needs Kafka"),
         ("--log log --topic t", "kafka.transactional_id = 'a'", "needs Kafka"),
     ] {
         std::fs::write(shell.path("forward.toml"), settings).unwrap();
-        let options = options.replace("KAFKA", "--kafka ADDRESS --transactional-id a");
+        let options = options.replace("KAFKA", "--kafka ADDRESS");
         let usual = "--check --config forward.toml --group g --to http://ADDRESS --reply-topic out";
         let command = format!("forward {usual} {options}").replace("ADDRESS", &address.to_string());
         shell.fails(&command, 2, expected);

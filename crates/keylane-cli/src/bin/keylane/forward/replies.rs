@@ -11,6 +11,7 @@ use super::routes::peek;
 use super::transport::{Content, Incomplete, Needed};
 
 const TOPIC: &str = "reply_topic";
+const ENABLE_OUTPUTS: &str = "kafka.enable_outputs";
 const BYTES_MAX: &str = "reply_bytes_max";
 /// The default size limit of a reply. It leaves room for the key and headers within the producer's
 /// default `message.max.bytes`.
@@ -18,7 +19,7 @@ const BYTES_MAX_DEFAULT: usize = 990_000;
 const TOPIC_BYTES_MAX: usize = 249;
 
 pub(super) struct Replies {
-    topic: std::sync::Arc<str>,
+    topic: String,
     bytes_max: usize,
     /// Whether `key_field` or `key_header` is set. Replies then use that key, which keeps an
     /// entity's replies in one partition.
@@ -35,6 +36,7 @@ impl Replies {
         if let Some(problem) = unsuitable_topic(&topic, settings)?.or(unsupported(settings)?) {
             return Err(settings.invalid(TOPIC, problem));
         }
+        *settings = std::mem::take(settings).set_default(ENABLE_OUTPUTS, true);
         // A reply is stored only once a commit covers its message. Behind a stuck key, the commit
         // metadata would run out of room for the offsets of all finished messages, so let the
         // metadata list the unfinished keys instead.
@@ -42,7 +44,7 @@ impl Replies {
             *settings = std::mem::take(settings).set_default("metadata_by_key", true);
         }
         Ok(Some(Self {
-            topic: topic.into(),
+            topic,
             bytes_max: bytes_max.map_or(BYTES_MAX_DEFAULT, NonZeroUsize::get),
             has_selected_key: peek::<Vec<String>>(settings, "key_field")?.is_some()
                 || peek::<String>(settings, "key_header")?.is_some(),
@@ -101,7 +103,7 @@ impl Replies {
             true => call.output_key().map(|key| Bytes::copy_from_slice(&key)),
             false => call.message().key().map(copy),
         };
-        let output = Output::to(self.topic.clone()).with_headers(headers.collect());
+        let output = Output::to(&self.topic).with_headers(headers.collect());
         let output = key.into_iter().fold(output, Output::with_key);
         Ok(Outcome::DoneWith(vec![output.with_payload(body.into_boxed_slice())]))
     }
@@ -135,11 +137,8 @@ fn unsupported(settings: &Settings) -> Result<Option<&'static str>, Error> {
         Some("conflicts with batch, whose response is for several messages")
     } else if peek::<Mode>(settings, "mode")?.is_some_and(|mode| mode != Mode::KeySharded) {
         Some("needs the default mode, which keeps order per key")
-    } else if peek::<String>(settings, "kafka.transactional_id")?.is_none() {
-        Some(
-            "needs kafka.transactional_id (--transactional-id), which differs for each instance and \
-             stays the same across its restarts",
-        )
+    } else if peek::<bool>(settings, ENABLE_OUTPUTS)? == Some(false) {
+        Some("conflicts with kafka.enable_outputs = false")
     } else {
         None
     })

@@ -66,9 +66,14 @@ impl Pipeline {
 
     fn member(&self, number: usize, more: &str) -> Process {
         let Self { shell, topic, options, .. } = self;
-        let mut command = shell.command(&format!(
-            "forward --admin false --probes false {options} --transactional-id {topic}-{number} {more}"
-        ));
+        // Member 0 and its successors have generated ids, so none of them fences another.
+        let id = if number == 0 {
+            String::new()
+        } else {
+            format!("--transactional-id {topic}-{number}")
+        };
+        let mut command =
+            shell.command(&format!("forward --admin false --probes false {options} {id} {more}"));
         let output = std::fs::File::options().create(true).append(true).open(shell.path("output"));
         let output = output.unwrap();
         spawn(command.stdout(output.try_clone().unwrap()).stderr(output))

@@ -116,7 +116,7 @@ fn kafka_must_accept_the_largest_reply() {
     let _clients = ["", "-replies"].map(|it| kafka_topic(&servers, &format!("{topic}{it}")));
     let options = format!(
         "--kafka {servers} --topic {topic} --group {topic} --to {url} \
-         --reply-topic {topic}-replies --transactional-id {topic}"
+         --reply-topic {topic}-replies"
     );
     expect(&shell, &options, &["check passed"]);
     let texts = ["FAULT    the output topic", "raise its max.message.bytes"];
