@@ -7,6 +7,8 @@
 //!
 //! `batches`: the mean batch of `run_batches` behind a pool of eight connections.
 //!
+//! `routes`: two routes beside one handler for the same two topics, with calls of 1 ms.
+//!
 //! `state`: what a state topic costs on `KEYLANE_KAFKA` or `KEYLANE_ROCKETMQ`, with that feature.
 //!
 //! `routing`: throughput with `key_field`, as a share of that with the message's key. The field
@@ -26,6 +28,8 @@ mod batches;
 mod hooks;
 #[path = "service/readme.rs"]
 mod readme;
+#[path = "service/routes.rs"]
+mod routes;
 #[path = "service/state.rs"]
 mod state;
 
@@ -82,6 +86,9 @@ fn main() {
     }
     if runs("batches") {
         batches::compare(&runtime, second);
+    }
+    if runs("routes") {
+        routes::compare(&runtime, size(300_000, 200), size(9, 1));
     }
     if runs("state") && is_real {
         state::measure(&runtime);
