@@ -222,6 +222,7 @@ impl Simulation {
             .with_isolation(seed)
             .with_service(seed)
             .with_barriers(seed)
+            .with_outputs(seed)
             .with_handover(seed);
         let plan = plan.with_flow_control(seed).with_tenants(seed).with_crashes(seed);
         let plan = Arc::new(plan.with_newest_per_key(seed).with_two_orders(seed).with_limits(seed));

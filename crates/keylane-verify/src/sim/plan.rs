@@ -72,6 +72,8 @@ pub(super) struct Plan {
     pub(super) metadata_max: usize,
     /// Whether the broker stores outputs atomically with an offset.
     pub(super) has_transactions: bool,
+    /// Whether it stores outputs before their commit instead.
+    pub(super) has_output_sink: bool,
     /// The probability of a broker outage, per call of `Simulation::trouble`.
     pub(super) outages: f64,
     /// The period of the downstream service's recurring outages.
@@ -151,6 +153,7 @@ impl Plan {
             has_transactions: Random::new(seed.rotate_left(29)).chance(0.4)
                 && locks.is_none()
                 && orderly.is_none(),
+            has_output_sink: false,
             // Derive this directly from the seed, so that the other random choices do not change.
             outages: if seed.is_multiple_of(5) { 0.1 } else { 0.0 },
             service_period: None,
@@ -181,12 +184,14 @@ impl Plan {
              fetch {fetch_max}, in flight {in_flight_max} ({in_flight_bytes_max} bytes, queue \
              {queue_in_flight_max:?}), span {span_max}, commit {commit_interval:?} \
              {commit_count:?}, start {start_from:?}, out of range {out_of_range:?}, no key \
-             {no_key:?}, futures {:?} (ready {}), limits {:?}, metadata {}, transactions {}, outages {}, revoke {revoke_timeout:?}, stop {stop_timeout:?}, {failure:?}\n{faults:?}\n{:?}, service period {:?}, {:?}, {:?}",
+             {no_key:?}, futures {:?} (ready {}), limits {:?}, metadata {}, transactions {} (every {:?}), output sink {}, outages {}, revoke {revoke_timeout:?}, stop {stop_timeout:?}, {failure:?}\n{faults:?}\n{:?}, service period {:?}, {:?}, {:?}",
             self.open_max,
             self.ready_futures,
             self.has_limits,
             self.metadata_max,
             self.has_transactions,
+            options.transaction_interval,
+            self.has_output_sink,
             self.outages,
             options.flow,
             self.service_period,

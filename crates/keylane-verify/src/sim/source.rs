@@ -15,6 +15,7 @@ use keylane_testkit::guarantee::{Epoch, Event, Found, MemberId};
 use super::broker::{SentCommit, position};
 use super::world::{Assignment, SharedWorld, World};
 
+mod batches;
 mod commits;
 mod lease;
 mod locks;
@@ -147,6 +148,9 @@ impl SimSource {
             let result = if stored { Ok(()) } else { Err(SourceError::retryable("not stored")) };
             return Some(SourceEvent::CommitResult { commit, result });
         }
+        if let News::Batch(batch) = news {
+            return Some(self.store_batch(world, batch));
+        }
         if let News::Assigned { generation, .. } = news {
             return Some(self.assigned(world, queue, generation));
         }
@@ -201,7 +205,7 @@ impl SimSource {
                 let error = SourceError::fatal("the queue is broken");
                 Some(SourceEvent::QueueError { queue, error })
             }
-            News::Assigned { .. } | News::Answer { .. } => None,
+            News::Assigned { .. } | News::Answer { .. } | News::Batch(_) => None,
         }
     }
 
@@ -316,21 +320,6 @@ impl SimSource {
         let fetch = Fetch { queue, messages, position: position(at), end };
         self.note_fetch(world, &fetch);
         Some(SourceEvent::Fetched(fetch))
-    }
-
-    fn note_fetch(&self, world: &mut World, fetch: &Fetch) {
-        let Fetch { queue, messages, position, .. } = fetch;
-        world.trace.add(position.get());
-        world.trace.line(|| {
-            format!("{:?} fetches {} of {queue}, up to {position}", self.member, messages.len())
-        });
-        let assignment = world.current(self.member, *queue);
-        if let Some(assignment) =
-            assignment.filter(|assignment| !world.is_outsider(*queue, *assignment))
-        {
-            let (queue, epoch, position) = (*queue, assignment.epoch, *position);
-            world.watch.observe(&Event::Fetched { queue, epoch, messages, position });
-        }
     }
 
     /// Removes the member from the group. Its queues are reassigned after `pause`.
@@ -565,6 +554,11 @@ impl Source for SimSource {
     fn transactions(&mut self) -> Option<&mut dyn Transactions> {
         let has_transactions = self.world.lock().plan.has_transactions;
         has_transactions.then_some(self)
+    }
+
+    fn output_sink(&mut self) -> Option<&mut dyn keylane_source::OutputSink> {
+        let has_output_sink = self.world.lock().plan.has_output_sink;
+        has_output_sink.then_some(self)
     }
 
     fn close(

@@ -49,6 +49,9 @@ impl SimSource {
             is_stored,
             answer,
         };
+        if world.plan.has_output_sink {
+            world.check_covered_outputs(&sent);
+        }
         world.broker.commits.push(sent);
     }
 }

@@ -48,6 +48,9 @@ impl QueueLocks for SimSource {
             if let Some(runs) = world.runs(self.member, queue) {
                 world.wrong(format!("the lock of {queue} is released while {runs}"));
             }
+            if self.is_sending(queue) {
+                world.wrong(format!("the lock of {queue} is released while outputs are in flight"));
+            }
             let known = world.broker.queue(queue);
             known.lock = known.lock.filter(|(holder, _)| *holder != self.member);
         }

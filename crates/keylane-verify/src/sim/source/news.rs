@@ -1,6 +1,6 @@
 //! Notifications from the broker to a member, and the rules for their order and expiry.
 
-use keylane_source::{Commit, LockReply, LockTag, QueueId, SeekTo};
+use keylane_source::{Commit, LockReply, LockTag, OutputBatch, QueueId, SeekTo};
 
 /// A notification from the broker to a member.
 pub(in crate::sim) enum News {
@@ -36,6 +36,8 @@ pub(in crate::sim) enum News {
         commit: Commit,
         stored: bool,
     },
+    /// Outputs, which the broker stores just before the member gets their result.
+    Batch(OutputBatch),
     Trouble {
         queue: QueueId,
         is_fatal: bool,
@@ -54,6 +56,7 @@ impl News {
             | Self::Lock { queue, .. }
             | Self::Trouble { queue, .. } => *queue,
             Self::Answer { commit, .. } => commit.queue,
+            Self::Batch(batch) => batch.queue,
         }
     }
 
@@ -79,7 +82,7 @@ impl News {
             Self::Assigned { generation: of, .. }
             | Self::Revoking { generation: of, .. }
             | Self::Lost { generation: of, .. } => *of <= generation,
-            Self::Answer { .. } => false,
+            Self::Answer { .. } | Self::Batch(_) => false,
             _ => true,
         }
     }

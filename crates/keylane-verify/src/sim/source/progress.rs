@@ -1,6 +1,7 @@
 //! Exposes a member's progress in its queues to the checks.
 
-use keylane_source::QueueId;
+use keylane_source::{Fetch, QueueId};
+use keylane_testkit::guarantee::Event;
 
 use super::{SimSource, World};
 
@@ -21,5 +22,21 @@ impl SimSource {
             (known.owner, known.generation, known.fence)
                 == (Some(self.member), reading.generation, reading.fence)
         })
+    }
+
+    /// Reports a fetch to the checkers.
+    pub(super) fn note_fetch(&self, world: &mut World, fetch: &Fetch) {
+        let Fetch { queue, messages, position, .. } = fetch;
+        world.trace.add(position.get());
+        world.trace.line(|| {
+            format!("{:?} fetches {} of {queue}, up to {position}", self.member, messages.len())
+        });
+        let assignment = world.current(self.member, *queue);
+        if let Some(assignment) =
+            assignment.filter(|assignment| !world.is_outsider(*queue, *assignment))
+        {
+            let (queue, epoch, position) = (*queue, assignment.epoch, *position);
+            world.watch.observe(&Event::Fetched { queue, epoch, messages, position });
+        }
     }
 }

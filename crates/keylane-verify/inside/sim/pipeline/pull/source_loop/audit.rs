@@ -56,11 +56,8 @@ impl SourceLoop {
     /// assigned queue, and a key's next messages from the spill file.
     fn audit_bytes(&self) -> Audited {
         let (bytes, max) = (self.backpressure.total().bytes, self.config.in_flight_bytes_max);
-        let has_outputs = self
-            .queues
-            .iter()
-            .filter_map(Queue::reading)
-            .any(|it| it.epoch.outputs.is_transactional());
+        let mut outputs = self.queues.iter().filter_map(Queue::epoch).map(|epoch| &epoch.outputs);
+        let has_outputs = outputs.any(|outputs| outputs.is_transactional() || outputs.bytes() > 0);
         // Spilling can raise the bytes in flight. If a message counted against `in_flight_max`, its
         // `OVERHEAD` bytes are added only when it is spilled. Allow that much for each spilled
         // message.
