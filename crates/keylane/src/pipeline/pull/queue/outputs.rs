@@ -104,10 +104,10 @@ impl Queue {
         cx.report(Event::QueueTrouble { queue: self.id, error });
         // The broker has rejected an output whose message already counts as finished. The message
         // has to be redelivered before it can fail, so restart from the committed offset.
-        if !cx.is_stopping
-            && self.revocation.is_none()
-            && matches!(&self.state, State::Reading(reading) if reading.epoch.outputs.has_rejected())
-        {
+        let is_reading = matches!(self.state, State::Reading(_)) && self.revocation.is_none();
+        let has_rejected =
+            self.reading().is_some_and(|reading| reading.epoch.outputs.has_rejected());
+        if is_reading && has_rejected && !cx.is_stopping {
             self.fence(cx);
             self.restart_from_commit(cx);
         }
