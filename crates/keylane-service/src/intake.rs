@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 use tracing::{Instrument, Level, Span};
 
 use crate::call::{BatchCall, Call, Shared};
-use crate::reply::Replies;
+use crate::reply;
 use crate::schema::Schemas;
 
 /// Decodes a message, or says why it is malformed.
@@ -47,7 +47,6 @@ pub(crate) struct Intake<T, S> {
     /// Whether each call runs in an OpenTelemetry span.
     pub(crate) is_traced: bool,
     pub(crate) shared: Arc<Shared<S>>,
-    pub(crate) replies: Replies,
 }
 
 /// For each message of a batch, its outcome if it is withheld from the handler, or else `None`.
@@ -65,13 +64,12 @@ impl<T, S> Intake<T, S> {
         H: Fn(T, Call<S>) -> F,
         F: Future<Output: Reply<Outcome>> + Send,
     {
-        let replies = self.replies;
         let span = self.span(&message, &context, 1);
         let arguments = span.in_scope(|| self.message(message, context));
         let future = span.in_scope(|| arguments.map(|(value, call)| handler(value, call)));
         let handle = async move {
             match future {
-                Ok(future) => replies.message(future.await),
+                Ok(future) => reply::of_message(future.await),
                 Err(outcome) => Ok(outcome),
             }
         };
@@ -86,7 +84,7 @@ impl<T, S> Intake<T, S> {
     ) -> Handled {
         let _span = self.span(&message, &context, 1).entered();
         match self.message(message, context) {
-            Ok((value, call)) => self.replies.message(handler(value, call)),
+            Ok((value, call)) => reply::of_message(handler(value, call)),
             Err(outcome) => Ok(outcome),
         }
     }
@@ -100,14 +98,13 @@ impl<T, S> Intake<T, S> {
         H: Fn(Vec<T>, BatchCall<S>) -> F,
         F: Future<Output: Reply<BatchOutcome>> + Send,
     {
-        let replies = self.replies;
         let span = self.span(&batch[0], batch.context(0), batch.len());
         let (arguments, withheld) = span.in_scope(|| self.batch(batch));
         let size = arguments.as_ref().map_or(0, |(values, _)| values.len());
         let future = span.in_scope(|| arguments.map(|(values, call)| handler(values, call)));
         let handle = async move {
             let handled = match future {
-                Some(future) => Some(replies.batch(future.await, size)),
+                Some(future) => Some(reply::of_batch(future.await, size)),
                 None => None,
             };
             withheld.finish_batch(handled)
@@ -124,7 +121,7 @@ impl<T, S> Intake<T, S> {
         let (arguments, withheld) = self.batch(batch);
         let handled = arguments.map(|(values, call)| {
             let size = values.len();
-            self.replies.batch(handler(values, call), size)
+            reply::of_batch(handler(values, call), size)
         });
         withheld.finish_batch(handled)
     }

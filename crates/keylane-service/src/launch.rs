@@ -19,7 +19,6 @@ use crate::control::meters::install_recorder;
 use crate::control::{Member, Reports};
 use crate::error::explain;
 use crate::keys::Barrier;
-use crate::reply::Replies;
 use crate::route::Declared;
 use crate::schema::Schemas;
 use crate::service::hooks::{Amend, Skips};
@@ -176,7 +175,7 @@ impl Launch {
             install_recorder();
         }
 
-        let (mut source, sink, broker) = match origin {
+        let (source, sink, broker) = match origin {
             Origin::Program(source) => (source, None, None),
             Origin::Settings(broker) => {
                 let (source, sink) = broker.open(&engine.settings)?;
@@ -184,7 +183,6 @@ impl Launch {
                 (source, sink, Some(broker))
             }
         };
-        let replies = Replies { stores_outputs: source.transactions().is_some() };
         let source = with_delay(engine.subscription.without_own_topics(source), delay);
         let gate = Arc::new(Gate::new(source.waker()));
         let (mut source, membership) = engine.state.start(source, Arc::clone(&gate))?;
@@ -210,7 +208,6 @@ impl Launch {
         let wiring = Wiring {
             watches: Arc::clone(&engine.watches),
             consumer: slot.clone(),
-            replies,
             stack_size: engine.settings.get("stack_size")?,
             #[cfg(feature = "opentelemetry")]
             traces,

@@ -5,14 +5,12 @@ use std::sync::Arc;
 use crate::call::{ConsumerSlot, Shared};
 use crate::intake::{Decode, Intake};
 use crate::keys::Watches;
-use crate::reply::Replies;
 
 /// The parts of a service that its handlers need, and that exist only once the settings are read.
 #[derive(Clone)]
 pub(crate) struct Wiring {
     pub(super) watches: Arc<Watches>,
     pub(super) consumer: ConsumerSlot,
-    pub(super) replies: Replies,
     /// The setting `stack_size`.
     pub(crate) stack_size: Option<usize>,
     #[cfg(feature = "opentelemetry")]
@@ -34,7 +32,7 @@ impl Wiring {
         let is_traced = self.traces.is_some();
         #[cfg(not(feature = "opentelemetry"))]
         let is_traced = false;
-        Intake { decode, parses_json, is_traced, shared, replies: self.replies }
+        Intake { decode, parses_json, is_traced, shared }
     }
 }
 

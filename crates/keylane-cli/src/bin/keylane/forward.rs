@@ -108,7 +108,7 @@ struct SourceFlags {
     /// Shares rules, limits and pauses between the members of the group; it has one partition
     #[arg(long, value_name = "TOPIC")]
     state_topic: Option<String>,
-    /// Receives the body of each successful response exactly once; needs Kafka
+    /// Receives the body of each successful response, in order per key; on Kafka exactly once
     #[arg(long, value_name = "TOPIC")]
     reply_topic: Option<String>,
     /// A larger reply fails its attempt [default: 990kB]

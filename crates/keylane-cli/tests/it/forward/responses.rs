@@ -37,6 +37,19 @@ fn rejections_are_dead_lettered_and_other_errors_retried() {
 }
 
 #[test]
+fn replies_reach_a_topic_of_the_embedded_log_in_order() {
+    let shell = Shell::new();
+    let endpoint = Endpoint::start(|request| response(200, "", &request.offset().to_string()));
+    shell.fill_numbers(50, 1);
+    let open = || keylane_log::Log::open(shell.path("log")).unwrap();
+    open().create_topic("replies", 2).unwrap();
+    shell.forward(&endpoint.url, "--reply-topic replies", "");
+    let replies = crate::scenario::read_all(&mut open(), "replies");
+    let bodies: Vec<_> = replies.iter().map(|reply| reply.payload().unwrap().to_vec()).collect();
+    assert_eq!(bodies, Vec::from_iter((0..50).map(|offset| offset.to_string().into_bytes())));
+}
+
+#[test]
 fn rejections_stay_within_the_dead_letter_budget() {
     let (shell, count) = (Shell::new(), AtomicUsize::new(0));
     let endpoint = Endpoint::start(move |_| {

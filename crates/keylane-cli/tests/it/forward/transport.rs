@@ -284,8 +284,7 @@ fn replies_refuse_loops_and_unsupported_settings() {
         ("KAFKA --topic t --batch 2", "", "conflicts with batch"),
         ("KAFKA --topic t", "mode = 'concurrent'", "order per key"),
         ("KAFKA --topic t", "kafka.enable_outputs = false", "conflicts with kafka.enable_outputs"),
-        ("--rocketmq ADDRESS --topic t", "", "needs Kafka"),
-        ("--log log --topic t", "kafka.transactional_id = 'a'", "needs Kafka"),
+        ("--rocketmq ADDRESS --topic t --batch 2", "", "conflicts with batch"),
     ] {
         std::fs::write(shell.path("forward.toml"), settings).unwrap();
         let options = options.replace("KAFKA", "--kafka ADDRESS");

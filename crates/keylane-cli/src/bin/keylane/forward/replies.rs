@@ -1,10 +1,9 @@
-//! Turns successful responses into outputs, which Kafka stores in the transaction of their message.
+//! Turns successful responses into outputs, which the engine stores in the reply topic.
 
 use std::num::NonZeroUsize;
 
-use keylane_service::keylane::{Handled, Mode, NoKey};
+use keylane_service::keylane::{Handled, Mode};
 use keylane_service::{Bytes, Call, Error, Outcome, Output, Settings};
-use serde::de::IgnoredAny;
 
 use super::event::Encoder;
 use super::routes::peek;
@@ -36,12 +35,10 @@ impl Replies {
         if let Some(problem) = unsuitable_topic(&topic, settings)?.or(unsupported(settings)?) {
             return Err(settings.invalid(TOPIC, problem));
         }
-        *settings = std::mem::take(settings).set_default(ENABLE_OUTPUTS, true);
-        // A reply is stored only once a commit covers its message. Behind a stuck key, the commit
-        // metadata would run out of room for the offsets of all finished messages, so let the
-        // metadata list the unfinished keys instead.
-        if peek::<NoKey>(settings, "no_key")? != Some(NoKey::Spread) {
-            *settings = std::mem::take(settings).set_default("metadata_by_key", true);
+        let is_other_source = peek::<String>(settings, "log.folder")?.is_some()
+            || peek::<Vec<String>>(settings, "rocketmq.servers")?.is_some();
+        if !is_other_source {
+            *settings = std::mem::take(settings).set_default(ENABLE_OUTPUTS, true);
         }
         Ok(Some(Self {
             topic,
@@ -118,7 +115,7 @@ fn unsuitable_topic(topic: &str, settings: &Settings) -> Result<Option<&'static 
     let is_valid = (1..=TOPIC_BYTES_MAX).contains(&topic.len())
         && topic.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
     Ok(if !is_valid {
-        Some("must be the name of one Kafka topic")
+        Some("must be the name of one topic")
     } else if is_consumed {
         Some("is a consumed topic, so replies would be forwarded in a loop")
     } else if is("dead_letter_topic")? || is("state_topic")? {
@@ -129,11 +126,7 @@ fn unsuitable_topic(topic: &str, settings: &Settings) -> Result<Option<&'static 
 }
 
 fn unsupported(settings: &Settings) -> Result<Option<&'static str>, Error> {
-    let is_other_source = peek::<String>(settings, "log.folder")?.is_some()
-        || peek::<Vec<String>>(settings, "rocketmq.servers")?.is_some();
-    Ok(if is_other_source || peek::<IgnoredAny>(settings, "kafka")?.is_none() {
-        Some("needs Kafka as the only source, because replies are stored in its transactions")
-    } else if peek::<NonZeroUsize>(settings, "batch")?.is_some() {
+    Ok(if peek::<NonZeroUsize>(settings, "batch")?.is_some() {
         Some("conflicts with batch, whose response is for several messages")
     } else if peek::<Mode>(settings, "mode")?.is_some_and(|mode| mode != Mode::KeySharded) {
         Some("needs the default mode, which keeps order per key")

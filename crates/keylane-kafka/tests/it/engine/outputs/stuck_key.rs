@@ -43,7 +43,8 @@ impl Flow {
             list.lock().push(message.offset().get());
             Ok(copy(message, &topic))
         });
-        let builder = Consumer::builder(source.build().unwrap()).shards(2).metadata_by_key(by_key);
+        let builder = Consumer::builder(source.build().unwrap()).shards(2);
+        let builder = if by_key { builder } else { builder.metadata_by_key(false) };
         (builder.start(listener).unwrap(), finished)
     }
 
