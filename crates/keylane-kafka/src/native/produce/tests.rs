@@ -44,7 +44,7 @@ fn outputs_of_every_shape_keep_their_order_through_a_full_queue() {
     cluster.create_topic("a", 1, 1).unwrap();
     cluster.create_topic("b", 1, 1).unwrap();
     let output = |number: u8| {
-        let output = Output::to(if number % 13 == 0 { "b" } else { "a" });
+        let output = Output::to(if number.is_multiple_of(13) { "b" } else { "a" });
         match number % 17 {
             0 => output,
             1 => output.with_key("").with_payload(""),
