@@ -37,4 +37,7 @@ pub(crate) enum Task {
     #[cfg(any(feature = "kafka", feature = "rocketmq"))]
     #[command(hide = true)]
     GroupMember(crate::peers::GroupMemberFlags),
+    #[cfg(any(feature = "kafka", feature = "rocketmq"))]
+    #[command(hide = true)]
+    Copier(crate::peers::CopierFlags),
 }

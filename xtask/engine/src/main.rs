@@ -38,5 +38,7 @@ fn main() -> ExitCode {
         Task::Peer(flags) => peers::run_member(&flags),
         #[cfg(any(feature = "kafka", feature = "rocketmq"))]
         Task::GroupMember(flags) => peers::run_group_member(&flags),
+        #[cfg(any(feature = "kafka", feature = "rocketmq"))]
+        Task::Copier(flags) => peers::run_copier(&flags),
     })
 }

@@ -31,6 +31,8 @@ mod latency;
 mod measured;
 mod member;
 #[cfg(any(feature = "kafka", feature = "rocketmq"))]
+mod outputs;
+#[cfg(any(feature = "kafka", feature = "rocketmq"))]
 mod relay;
 mod report;
 #[cfg(feature = "rocketmq")]
@@ -59,6 +61,8 @@ use windows::{Schedule, Windows};
 #[cfg(any(feature = "kafka", feature = "rocketmq"))]
 pub(crate) use handover::{GroupMemberFlags, run_member as run_group_member};
 pub(crate) use member::{MemberFlags, run as run_member};
+#[cfg(any(feature = "kafka", feature = "rocketmq"))]
+pub(crate) use outputs::{CopierFlags, run_copier};
 
 /// Compares Keylane with Parallel Consumer, Decaton or RocketMQ's Java client on the same broker
 #[derive(Debug, Args)]
@@ -87,8 +91,8 @@ pub(crate) struct PeersFlags {
     /// Prints one JSON object per run
     #[arg(long)]
     pub(crate) json: bool,
-    /// With --what speed, handover, round-trip or degraded, runs only the cases that match one of
-    /// these patterns, such as stop-zipf,join-2s-state. A case matches if its name has every word of
+    /// With --what speed, outputs, handover, round-trip or degraded, runs only the cases that match
+    /// one of these patterns, such as stop-zipf,join-2s-state. A case matches if its name has every word of
     /// the pattern. A pattern without a match prints the names
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     pub(crate) cases: Vec<String>,
@@ -105,6 +109,8 @@ pub(crate) struct PeersFlags {
 pub(crate) enum Compared {
     /// Throughput, CPU time and memory
     Speed,
+    /// Throughput of each way to copy one topic to another, and the delay of outputs
+    Outputs,
     /// Latency while some calls are slow (Kafka only)
     Latency,
     /// Redeliveries after a kill (Kafka only)
@@ -205,9 +211,11 @@ struct Printed {
 
 /// Runs `cargo xtask peers`.
 pub(crate) fn run(flags: &PeersFlags) -> Ended {
-    use Compared::{Decaton, Degraded, Fifo, Handover, RoundTrip, Speed};
-    if !flags.cases.is_empty() && !matches!(flags.what, Speed | Handover | RoundTrip | Degraded) {
-        return Err(Failure::usage("--cases needs --what speed, handover, round-trip or degraded"));
+    use Compared::{Decaton, Degraded, Fifo, Handover, Outputs, RoundTrip, Speed};
+    let has_cases = matches!(flags.what, Speed | Outputs | Handover | RoundTrip | Degraded);
+    if !flags.cases.is_empty() && !has_cases {
+        let text = "--cases needs --what speed, outputs, handover, round-trip or degraded";
+        return Err(Failure::usage(text));
     }
     if flags.members.is_some() && flags.what != Degraded {
         return Err(Failure::usage("--members needs --what degraded"));
@@ -225,12 +233,13 @@ pub(crate) fn run(flags: &PeersFlags) -> Ended {
         Fifo => fifo_arena(flags.broker)?,
         Compared::Service => service_arena(flags.broker)?,
         Compared::Latency | Compared::Kill | Compared::Isolation => return run_on_kafka(flags),
+        Outputs => return run_outputs(flags),
         Handover => return run_handover(flags),
         RoundTrip => return run_round_trip(flags),
         Degraded => return run_degraded(flags),
     };
     let class_path = arena.build_java(flags.broker)?;
-    let settings = select(arena.settings(flags.quick), &flags.cases)?;
+    let settings = select(arena.settings(flags.quick), Setting::name, &flags.cases)?;
     let mut runner = Runner { broker: flags.broker, arena, class_path, runs: Vec::new() };
     for setting in settings {
         match flags.schedule() {
@@ -315,18 +324,18 @@ impl Runner {
     }
 }
 
-/// The settings that match one of the patterns, or all if there is none.
-fn select(mut settings: Vec<Setting>, patterns: &[String]) -> Ended<Vec<Setting>> {
-    let matches = |setting: &Setting, pattern: &str| {
-        pattern.split('-').all(|word| setting.name().split('-').any(|it| it == word))
+/// Returns the cases whose names match one of the patterns, or all if there is none.
+fn select<T>(mut cases: Vec<T>, name: fn(&T) -> String, patterns: &[String]) -> Ended<Vec<T>> {
+    let matches = |case: &T, pattern: &str| {
+        pattern.split('-').all(|word| name(case).split('-').any(|part| part == word))
     };
-    let is_unknown = |pattern: &&String| !settings.iter().any(|it| matches(it, pattern));
+    let is_unknown = |pattern: &&String| !cases.iter().any(|case| matches(case, pattern));
     if let Some(pattern) = patterns.iter().find(is_unknown) {
-        let names = settings.iter().map(Setting::name).collect::<Vec<_>>().join(", ");
+        let names = cases.iter().map(name).collect::<Vec<_>>().join(", ");
         return Err(Failure::usage(format!("unknown case {pattern:?}; the cases are: {names}")));
     }
-    settings.retain(|it| patterns.is_empty() || patterns.iter().any(|one| matches(it, one)));
-    Ok(settings)
+    cases.retain(|case| patterns.is_empty() || patterns.iter().any(|one| matches(case, one)));
+    Ok(cases)
 }
 
 /// The comparisons that only Kafka has.
@@ -346,6 +355,16 @@ fn run_on_kafka(flags: &PeersFlags) -> Ended {
     }
     #[cfg(not(feature = "kafka"))]
     Err(crate::again::with("kafka"))
+}
+
+fn run_outputs(flags: &PeersFlags) -> Ended {
+    if flags.json {
+        return Err(Failure::usage("--what outputs takes no --json"));
+    }
+    #[cfg(any(feature = "kafka", feature = "rocketmq"))]
+    return outputs::run(flags);
+    #[cfg(not(any(feature = "kafka", feature = "rocketmq")))]
+    Err(crate::again::with(flags.broker.name()))
 }
 
 fn run_handover(flags: &PeersFlags) -> Ended {
@@ -509,9 +528,9 @@ mod tests {
         let work = Duration::from_millis(1);
         let few = Setting { queues: 4, keys: 1, skew: 0.0, threads: 8, work, messages: 1 };
         let all = vec![few, Setting { queues: 64, ..few }];
-        assert_eq!(select(all.clone(), &[]).unwrap(), all);
-        assert_eq!(select(all.clone(), &["1ms-4queues".to_owned()]).unwrap(), [few]);
-        assert!(select(all, &["zipf".to_owned()]).is_err());
+        assert_eq!(select(all.clone(), Setting::name, &[]).unwrap(), all);
+        assert_eq!(select(all.clone(), Setting::name, &["1ms-4queues".to_owned()]).unwrap(), [few]);
+        assert!(select(all, Setting::name, &["zipf".to_owned()]).is_err());
     }
 
     #[test]

@@ -11,7 +11,7 @@ use super::{Depth, Done};
 use crate::outcome::{Ended, say};
 
 /// The benchmarks that are skipped because they read from a real broker.
-const NEED_A_BROKER: [&str; 3] = ["forward", "kafka", "outputs"];
+const NEED_A_BROKER: [&str; 2] = ["forward", "kafka"];
 /// The timeout for each benchmark, so that a hang does not block the later stages.
 const RUN_MAX: Duration = Duration::from_secs(600);
 

@@ -31,7 +31,7 @@ pub(super) struct Kafka {
     topics: HashMap<(bool, u64), String>,
 }
 
-fn failed<E: std::fmt::Display>(doing: &str) -> impl Fn(E) -> Failure {
+pub(super) fn failed<E: std::fmt::Display>(doing: &str) -> impl Fn(E) -> Failure {
     move |error| Failure::other(format!("Kafka: {doing}"), error)
 }
 

@@ -83,7 +83,7 @@ public final class ParallelPeer {
     Runtime.getRuntime().halt(0);
   }
 
-  private static Properties properties(String servers, String group) {
+  static Properties properties(String servers, String group) {
     Properties properties = new Properties();
     properties.put(ConsumerConfig.BOOTSTRAP_SERVERS_CONFIG, servers);
     properties.put(ConsumerConfig.GROUP_ID_CONFIG, group);
