@@ -92,8 +92,8 @@ pub(crate) struct PeersFlags {
     #[arg(long)]
     pub(crate) json: bool,
     /// With --what speed, outputs, handover, round-trip or degraded, runs only the cases that match
-    /// one of these patterns, such as stop-zipf,join-2s-state. A case matches if its name has every word of
-    /// the pattern. A pattern without a match prints the names
+    /// one of these patterns, such as stop-zipf,join-2s-state. A case matches if its name has every
+    /// word of the pattern. A pattern without a match prints the names
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     pub(crate) cases: Vec<String>,
     /// With --what round-trip, also draws throughput by round-trip time into this SVG file
