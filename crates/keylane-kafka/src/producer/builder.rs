@@ -39,7 +39,7 @@ const DEFAULTS: &[(&str, &str)] = &[
     ("message.max.bytes", "1000000000"),
 ];
 
-/// The linger where nobody waits for single messages. It is librdkafka's default.
+/// The linger for a stream of messages that nobody waits for singly. It is librdkafka's default.
 pub(crate) const BULK_LINGER: (&str, &str) = ("linger.ms", "5");
 
 /// Additional defaults for a transactional producer.
@@ -51,7 +51,6 @@ const TRANSACTIONAL: &[(&str, &str)] = &[
     // A transaction that closely follows another is refused until the coordinator has finished that
     // one, which takes milliseconds. The backoff doubles with each retry.
     ("retry.backoff.ms", "10"),
-    BULK_LINGER,
 ];
 
 /// librdkafka's default for `batch.size`.
@@ -86,7 +85,7 @@ impl KafkaProducerBuilder {
 
     /// Sets a librdkafka property. These defaults differ from librdkafka's: `enable.idempotence` is
     /// `true`, `partitioner` is `murmur2_random` (as in the Java client), `message.max.bytes` is
-    /// 1000000000 (so the topic's limit applies), `linger.ms` is 0 (5 for `send_all` and outputs),
+    /// 1000000000 (so the topic's limit applies), `linger.ms` is 0 (5 for `send_all`),
     /// `message.timeout.ms` is 10000 (30000 for `send_all`) plus any `linger.ms` that you set,
     /// `topic.metadata.propagation.max.ms` is 5000, and `client.id` is `keylane`.
     ///
