@@ -534,10 +534,10 @@ impl Queue {
     pub(super) fn next_due(&self) -> Option<Instant> {
         let state = match &self.state {
             State::Starting(starting) => starting.retry_at,
-            State::Closing(closing) => Some(closing.next_due(self.commits.committer())),
+            State::Closing(closing) => Some(closing.next_due(self.commit_due_at())),
             State::Reading(reading) => match &reading.restart {
                 Some(restart) => Some(restart.next_due()),
-                None if self.commits.is_withdrawing() => self.commits.committer().next_due(),
+                None if self.commits.is_withdrawing() => self.commit_due_at(),
                 None => None,
             },
             State::Gone | State::Failed(_) => None,
@@ -553,6 +553,13 @@ impl Queue {
             .chain(self.commits.sending().next_due())
             .chain(self.fenced.iter().map(Drain::until))
             .min()
+    }
+
+    /// Returns when a commit times out or is retried. A retry waits for unsent outputs, so until
+    /// they are stored, its timer would wake the thread for nothing.
+    fn commit_due_at(&self) -> Option<Instant> {
+        let committer = self.commits.committer();
+        committer.next_due().filter(|_| committer.is_in_flight() || !self.has_unsent_outputs())
     }
 
     /// Returns the state of the current epoch, whether it is running or closing.

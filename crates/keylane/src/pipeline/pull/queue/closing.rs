@@ -11,7 +11,7 @@ use super::drain::Drain;
 use super::{EpochProgress, Queue, Reading, State};
 use crate::health::{Problem, ProblemKind};
 use crate::observer::Event;
-use crate::pipeline::pull::commit::{Committer, Redelivered};
+use crate::pipeline::pull::commit::Redelivered;
 use crate::pipeline::pull::context::StepContext;
 use crate::pipeline::shared::epoch::Phase;
 
@@ -37,11 +37,11 @@ pub(crate) struct Closing {
 }
 
 impl Closing {
-    pub(super) fn next_due(&self, committer: &Committer) -> Instant {
+    pub(super) fn next_due(&self, commit_due_at: Option<Instant>) -> Instant {
         let Some(until) = self.commit_until else {
             return self.hooks_at.unwrap_or(self.drain.until());
         };
-        committer.next_due().map_or(until, |at| at.min(until))
+        commit_due_at.map_or(until, |at| at.min(until))
     }
 
     /// Returns whether all `on_revoked` hooks have returned or timed out. The wait for running
