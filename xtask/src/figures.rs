@@ -10,6 +10,7 @@ mod figure;
 mod handovers;
 mod list;
 mod measure;
+mod outputs;
 mod page;
 mod round_trip;
 mod rows;

@@ -1,4 +1,4 @@
-//! The list of measurements. Without those of CI stages, they must fit into 40 minutes on two cores.
+//! The list of measurements. Without those of CI stages, they must fit into 45 minutes on two cores.
 //!
 //! The template states each measurement's rows and number of runs, and `tables` rounds its figures
 //! to match.
@@ -54,6 +54,8 @@ pub(super) const MEASUREMENTS: &[Measurement] = &[
     on(Kafka, "parallel-consumer", XTASK, "peers kafka --warm-up 20 --window 10 --cases even-1ms"),
     on(Kafka, "decaton", XTASK, "peers kafka --what decaton --warm-up 20 --window 10"),
     on(Rocketmq, "java-client", XTASK, "peers rocketmq --warm-up 20 --window 5 --cases 4queues"),
+    on(Kafka, "outputs-kafka", XTASK, "peers kafka --what outputs"),
+    on(Rocketmq, "outputs-rocketmq", XTASK, "peers rocketmq --what outputs"),
     local("round-trip", XTASK, ROUND_TRIP),
     local("round-trip-variants", XTASK, ROUND_TRIP_VARIANTS),
     on(Kafka, "databases", DATABASES, "even zipf one-even one-zipf bad large"),

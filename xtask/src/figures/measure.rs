@@ -26,6 +26,8 @@ const ENGINE: &str = "-p benches -p xtask-engine --bin xtask-engine --bench thre
     --bench task_per_key --bench tenants --features xtask-engine/kafka,xtask-engine/rocketmq";
 /// Saves building librdkafka when only RocketMQ is measured.
 const ROCKETMQ: &str = "-p xtask-engine --bin xtask-engine --features xtask-engine/rocketmq";
+/// Saves building the other benchmarks.
+const KAFKA: &str = "-p xtask-engine --bin xtask-engine --features xtask-engine/kafka";
 const SERVICE: &str = "-p keylane-service -p keylane-cli --bench service --bench forward \
     --features keylane-service/kafka";
 const BANK: &str = "-p example-bank --bench databases --features example-bank/kafka";
@@ -78,6 +80,7 @@ fn build(selected: &[&Measurement]) -> Ended<Vec<Built>> {
     let targets = selected.iter().filter_map(|it| match it.method {
         Method::Run(DATABASES, ..) => Some(BANK),
         Method::Run(_, arguments, _) if arguments.starts_with("peers rocketmq") => Some(ROCKETMQ),
+        Method::Run(_, arguments, _) if arguments.starts_with("peers kafka") => Some(KAFKA),
         Method::Run(Program::Xtask | Program::Bench { package: "benches", .. }, ..) => Some(ENGINE),
         Method::Run(..) => Some(SERVICE),
         Method::Stage(..) => None,

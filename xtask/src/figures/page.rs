@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use super::list::MEASUREMENTS;
-use super::{degraded, handovers, round_trip, tables};
+use super::{degraded, handovers, outputs, round_trip, tables};
 use crate::folders::root;
 use crate::outcome::{Ended, Failure, say};
 use crate::report::Report;
@@ -60,6 +60,12 @@ fn value(name: &str, reports: &Reports) -> Ended<String> {
         "async" => tables::task_per_key(output(name)),
         "tenants" => tables::tenants(output(name)),
         "parallel-consumer" | "decaton" | "java-client" => tables::peers(output(name)),
+        "outputs-kafka" => outputs::table(output(name), outputs::KAFKA),
+        "outputs-rocketmq" => outputs::table(output(name), outputs::ROCKETMQ),
+        "outputs-delay" => {
+            let kafka = outputs::delay("Kafka", output("outputs-kafka"))?;
+            Ok(kafka + &outputs::delay("RocketMQ", output("outputs-rocketmq"))?)
+        }
         "round-trip" | "round-trip-variants" => round_trip::table(output(name)),
         "round-trip-live" => round_trip::live(output("round-trip-variants")),
         "databases" => tables::databases(output(name)),
