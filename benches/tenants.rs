@@ -39,8 +39,6 @@ const SECOND: Duration = Duration::from_secs(1);
 /// A smoke test divides counts and durations by this.
 const SMOKE: u32 = 500;
 
-type Builder = ConsumerBuilder<Box<dyn Source>>;
-
 const ROWS: [(&str, fn()); 14] = [
     ("flood", open_loop::flood),
     ("slow", open_loop::slow),
@@ -79,7 +77,7 @@ fn seconds(count: u32) -> Duration {
     count * SECOND / measured_or(1, SMOKE)
 }
 
-fn builder(source: impl Source + 'static) -> Builder {
+fn builder(source: impl Source + 'static) -> ConsumerBuilder {
     Consumer::builder(Box::new(source) as Box<dyn Source>).shards(THREADS)
 }
 
@@ -95,7 +93,7 @@ fn by_prefix() -> Tenants {
 }
 
 /// A configuration to measure: its name, and a function that sets its options.
-type Contender = (&'static str, fn(Builder) -> Builder);
+type Contender = (&'static str, fn(ConsumerBuilder) -> ConsumerBuilder);
 
 const WITHOUT_AND_WITH: [Contender; 2] =
     [("without tenants", |it| it), ("with tenants", |it| it.tenants(by_prefix()))];

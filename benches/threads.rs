@@ -236,12 +236,7 @@ impl Backlog {
         }
     }
 
-    fn consume<M>(
-        &self,
-        builder: ConsumerBuilder<LogSource, M>,
-        call: Duration,
-        threads: usize,
-    ) -> [f64; 2] {
+    fn consume(&self, builder: ConsumerBuilder, call: Duration, threads: usize) -> [f64; 2] {
         let checker = variant::Checker::new();
         let consumer =
             variant::start(builder, (self.workload, call), threads, Arc::clone(&checker));

@@ -15,8 +15,6 @@ use crate::KEYS;
 use crate::runner::has_argument;
 use crate::workload::Workload;
 
-type Builder = ConsumerBuilder<LogSource>;
-
 /// Counts calls, and checks each key's order.
 pub(crate) struct Checker {
     pub(crate) calls: AtomicU64,
@@ -66,7 +64,7 @@ impl Extra {
         (Self::Half, "half"),
     ];
 
-    pub(crate) fn add_to(self, builder: Builder, workers: usize) -> Builder {
+    pub(crate) fn add_to(self, builder: ConsumerBuilder, workers: usize) -> ConsumerBuilder {
         let last_digits = |it: &Message| Ok(it.key_bytes().map(|key| key.slice(key.len() - 2..)));
         match self {
             Self::Flow => builder
@@ -81,14 +79,14 @@ impl Extra {
 }
 
 /// Adds the options that the arguments name.
-pub(crate) fn with_options(builder: Builder, workers: usize) -> Builder {
+pub(crate) fn with_options(builder: ConsumerBuilder, workers: usize) -> ConsumerBuilder {
     let named = Extra::ALL.into_iter().filter(|(_, name)| has_argument(name));
     named.fold(builder, |builder, (extra, _)| extra.add_to(builder, workers))
 }
 
 /// Starts a consumer whose calls take this long.
-pub(crate) fn start<M>(
-    builder: ConsumerBuilder<LogSource, M>,
+pub(crate) fn start(
+    builder: ConsumerBuilder,
     (workload, call): (Workload, Duration),
     workers: usize,
     checker: Arc<Checker>,

@@ -13,9 +13,7 @@ use keylane::{
     Consumer, ConsumerBuilder, CrashIsolation, Exhausted, FailurePolicy, Message, Offset, Outcome,
     QueueId, Tenants, listen,
 };
-use keylane_testkit::script::{Script, ScriptedSource};
-
-type Builder = ConsumerBuilder<ScriptedSource>;
+use keylane_testkit::script::Script;
 
 fn sample(name: &str) -> impl Iterator<Item = &'static str> {
     let lines = include_str!("samples/release-3.txt").lines();
@@ -28,7 +26,7 @@ fn handled(
     metadata: &str,
     messages: u64,
     keys: u64,
-    options: impl FnOnce(Builder) -> Builder,
+    options: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
 ) -> Vec<u64> {
     let (script, queue) = (Script::new(), QueueId::new("orders", 0));
     script.keep_metadata(512);
@@ -40,7 +38,7 @@ fn handled(
     offsets_called(options(Consumer::builder(script.source())))
 }
 
-fn offsets_called(builder: Builder) -> Vec<u64> {
+fn offsets_called(builder: ConsumerBuilder) -> Vec<u64> {
     let offsets = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&offsets);
     let listener = listen::each(move |message, _| {
@@ -53,7 +51,7 @@ fn offsets_called(builder: Builder) -> Vec<u64> {
     offsets
 }
 
-fn routed(builder: Builder, version: Option<u32>) -> Builder {
+fn routed(builder: ConsumerBuilder, version: Option<u32>) -> ConsumerBuilder {
     let Some(version) = version else { return builder };
     let builder = builder.route_by(|it| Ok(it.key_bytes().cloned()));
     builder.route_version(version).metadata_by_key(true)

@@ -40,13 +40,10 @@ pub(crate) fn options(bytes: &[u8]) {
 
 /// Sets the options that the input encodes, and starts a consumer with them. `set_for_keys` sets an
 /// option that exists only in the default mode, which orders by key.
-fn start<M>(
+fn start(
     mut given: Given<'_>,
-    mut builder: ConsumerBuilder<MemorySource, M>,
-    set_for_keys: fn(
-        &mut Given<'_>,
-        ConsumerBuilder<MemorySource, M>,
-    ) -> ConsumerBuilder<MemorySource, M>,
+    mut builder: ConsumerBuilder,
+    set_for_keys: fn(&mut Given<'_>, ConsumerBuilder) -> ConsumerBuilder,
 ) {
     let orderly = given.byte() == Some(1);
     while let Some(option) = given.byte() {
@@ -167,10 +164,7 @@ impl Given<'_> {
     }
 
     /// Sets one of the options that exist only in the mode that orders by key.
-    fn set_for_keys(
-        &mut self,
-        builder: ConsumerBuilder<MemorySource>,
-    ) -> ConsumerBuilder<MemorySource> {
+    fn set_for_keys(&mut self, builder: ConsumerBuilder) -> ConsumerBuilder {
         let (name, builder) = match self.byte().unwrap_or_default() % 9 {
             0 => ("route_by", builder.route_by(|message| Ok(message.key_bytes().cloned()))),
             1 => ("pin_shards", builder.pin_shards(true)),
@@ -209,11 +203,7 @@ impl Given<'_> {
     }
 
     /// Sets an option of flow control.
-    fn set_flow<M>(
-        &mut self,
-        builder: ConsumerBuilder<MemorySource, M>,
-        option: u8,
-    ) -> ConsumerBuilder<MemorySource, M> {
+    fn set_flow(&mut self, builder: ConsumerBuilder, option: u8) -> ConsumerBuilder {
         let (name, builder) = match option {
             24 => ("call_timeout", builder.call_timeout(self.duration())),
             25 => ("concurrency_limit", builder.concurrency_limit(self.size())),
@@ -246,11 +236,7 @@ impl Given<'_> {
     }
 
     /// Sets the option with the id `option` to a value read from the input.
-    fn set<M>(
-        &mut self,
-        builder: ConsumerBuilder<MemorySource, M>,
-        option: u8,
-    ) -> ConsumerBuilder<MemorySource, M> {
+    fn set(&mut self, builder: ConsumerBuilder, option: u8) -> ConsumerBuilder {
         let (name, builder) = match option {
             1 => {
                 self.small.shards = self.size();
@@ -286,11 +272,7 @@ impl Given<'_> {
     }
 
     /// Sets an option whose value is an enum or a boolean.
-    fn set_choice<M>(
-        &mut self,
-        builder: ConsumerBuilder<MemorySource, M>,
-        option: u8,
-    ) -> ConsumerBuilder<MemorySource, M> {
+    fn set_choice(&mut self, builder: ConsumerBuilder, option: u8) -> ConsumerBuilder {
         let (name, builder) = match option {
             19 => {
                 let milliseconds = self.number().cast_signed();

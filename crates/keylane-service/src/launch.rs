@@ -35,7 +35,7 @@ mod plan;
 mod signals;
 mod wiring;
 
-pub(crate) type Builder = ConsumerBuilder<Box<dyn Source>>;
+pub(crate) type Builder = ConsumerBuilder;
 pub(crate) type Customize = Box<dyn FnOnce(Builder) -> Builder + Send>;
 pub(crate) type IsState = Box<dyn Fn(&keylane::Message) -> bool + Send + Sync>;
 type OnStart = Box<dyn FnOnce(&Arc<Consumer>) + Send>;

@@ -201,9 +201,7 @@ impl<T: 'static> Service<T> {
     /// builder.
     pub fn engine(
         mut self,
-        change: impl FnOnce(ConsumerBuilder<Box<dyn Source>>) -> ConsumerBuilder<Box<dyn Source>>
-        + Send
-        + 'static,
+        change: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder + Send + 'static,
     ) -> Self {
         self.parts.engine = Some(match self.parts.engine {
             Some(earlier) => Box::new(|builder| change(earlier(builder))),

@@ -58,7 +58,7 @@ fn main() -> Result<(), BoxError> {
     }
     let (sender, ends) = mpsc::channel();
     let consumer = Consumer::builder(log.source("transfers", "bank")?)
-        .start(listen::per_shard_orderly(move |_| Transfers(HashMap::new(), sender.clone())))?;
+        .start(listen::per_shard(move |_| Transfers(HashMap::new(), sender.clone())))?;
     let mut ended = [ends.recv_timeout(WAIT)?, ends.recv_timeout(WAIT)?];
     ended.sort();
     println!("{ended:?}; {}", consumer.stop_gracefully(WAIT)?);

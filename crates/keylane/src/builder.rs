@@ -1,9 +1,8 @@
 //! The consumer's builder, with one method per option.
 
 use std::fmt;
-use std::marker::PhantomData;
 
-use keylane_source::DeadLetterSink;
+use keylane_source::{DeadLetterSink, Source};
 
 use self::protections::Protections;
 use crate::config::Config;
@@ -23,18 +22,13 @@ mod tuning;
 #[cfg(feature = "serde")]
 pub use options::Options;
 
-/// Marks a [`ConsumerBuilder`] for per-key ordering.
-#[derive(Debug, Clone, Copy)]
-pub enum ByKey {}
-
 /// Configures a [`Consumer`]. [`Consumer::builder`] creates a builder for per-key ordering.
-/// [`Consumer::in_mode`] creates a builder for any [`Mode`]. That builder lacks the options for
-/// keys.
+/// [`Consumer::in_mode`] creates a builder for any [`Mode`].
 ///
 /// [`start`](Self::start) checks the options and starts the consumer. Nothing happens before that.
 #[must_use]
-pub struct ConsumerBuilder<S, M = ByKey> {
-    source: S,
+pub struct ConsumerBuilder {
+    source: Box<dyn Source>,
     config: Config,
     /// Whether `shards` was set explicitly. Otherwise, its default depends on the kind of listener.
     has_shards: bool,
@@ -44,10 +38,9 @@ pub struct ConsumerBuilder<S, M = ByKey> {
     stops_on_signal: bool,
     sink: Option<Box<dyn DeadLetterSink>>,
     protections: Protections,
-    mode: PhantomData<M>,
 }
 
-impl<S, M> fmt::Debug for ConsumerBuilder<S, M> {
+impl fmt::Debug for ConsumerBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ConsumerBuilder")
             .field("mode", &self.config.mode)

@@ -135,9 +135,9 @@ mod text;
 mod ticket;
 mod time;
 
+pub use builder::ConsumerBuilder;
 #[cfg(feature = "serde")]
 pub use builder::Options;
-pub use builder::{ByKey, ConsumerBuilder};
 #[doc(hidden)]
 pub use config::IndependentTopic;
 pub use config::{Adaptive, CircuitBreaker, CrashIsolation, DeadLetterBudget, Rate};
@@ -149,9 +149,8 @@ pub use delayed::Delayed;
 pub use error::Error;
 pub use health::{Health, Problem, ProblemKind, SourceState};
 pub use listener::{
-    AsyncBatch, AsyncContext, AsyncListener, Batch, BatchListener, Context, EachBatch, EachMessage,
-    Executor, IntoListener, Listener, OrderlyContext, OrderlyListener, OrderlyStatus, TestCall,
-    listen,
+    AsyncBatch, AsyncContext, Batch, BatchListener, Context, Executor, IntoListener, Listener,
+    OrderlyContext, OrderlyListener, OrderlyStatus, TestCall, listen,
 };
 pub use marked::{Permanent, Throttled, Unavailable};
 pub use metrics::{
@@ -166,7 +165,7 @@ pub use report::{Abandoned, Holding, HoldingState, QueueReport, ShownKey, StopRe
 pub use telemetry::BUCKETS;
 pub use telemetry::HotKey;
 #[cfg(feature = "opentelemetry")]
-pub use telemetry::{Traced, Traces};
+pub use telemetry::Traces;
 pub use ticket::Ticket;
 
 pub use bytes::Bytes;

@@ -11,23 +11,28 @@ use keylane_source::{Message, QueueId, SourceWaker};
 
 use crate::config::{Ceiling, Config};
 use crate::error::Error;
-use crate::outcome::{BatchHandled, Deferred, Handled, Outcome};
+use crate::outcome::{BatchHandled, BoxError, Deferred, Handled, Outcome};
 use crate::pipeline::{
     AsyncTask, Call, CancelReason, CancelSignal, Flow, Permit, RunCursor, ShardCell, Shared,
     Verdict, Verdicts,
 };
+#[cfg(feature = "opentelemetry")]
+use crate::telemetry::{Traced, Traces};
+use crate::text::error_chain;
 use crate::ticket::Ticket;
 use crate::time::Clock;
 
 mod future;
 mod handler;
+mod kinds;
 pub mod listen;
 mod message_trace;
 mod orderly;
+mod per_shard;
 mod stateful;
 mod test_call;
 
-pub use future::{AsyncBatch, AsyncContext, AsyncListener, EachBatch, EachMessage, Executor};
+pub use future::{AsyncBatch, AsyncContext, Executor};
 pub(crate) use message_trace::Tracer;
 use message_trace::{Deferrable, Tracing};
 pub(crate) use orderly::PerOrderly;
@@ -70,7 +75,7 @@ pub trait Listener: Send + 'static {
     fn on_stop(&mut self) {}
 }
 
-/// A listener that handles several messages at a time. [`listen::per_shard_batches`] creates one
+/// A listener that handles several messages at a time. [`listen::per_shard`] creates one
 /// instance per shard. See [`Listener`] about threads, state and panics.
 pub trait BatchListener: Send + 'static {
     /// Handles up to `batch_max` messages. A key may have several of them, which are in order.
@@ -304,6 +309,10 @@ pub struct Factory {
 /// A listener's instance, or the text of its factory's error.
 pub(crate) type Made = Result<Box<dyn Work>, String>;
 
+fn creation_error(error: BoxError) -> String {
+    format!("failed: {}", error_chain(&*error))
+}
+
 /// An async listener and its executor.
 pub(crate) trait Futures: Send + Sync {
     fn spawn(&self, task: AsyncTask);
@@ -362,11 +371,11 @@ impl Factory {
         Self { is_shared: true, ..self }
     }
 
-    fn futures(per_message: bool, open_max: usize, futures: impl Futures + 'static) -> Self {
+    fn futures(per_message: bool, open_max: usize, futures: Arc<dyn Futures>) -> Self {
         let make = |_| -> Made { unreachable!("futures handle the calls") };
         Self {
             per_message,
-            futures: Some(Arc::new(futures)),
+            futures: Some(futures),
             open_max: Some(open_max),
             ..Self::per_message(make)
         }
@@ -403,6 +412,9 @@ pub(crate) trait Work: Send {
     fn on_stop(&mut self);
 
     fn with_tracer(self: Box<Self>, tracer: Tracer) -> Box<dyn Work>;
+
+    #[cfg(feature = "opentelemetry")]
+    fn with_spans(self: Box<Self>, traces: Traces) -> Box<dyn Work>;
 }
 
 pub(crate) struct PerMessage<L>(pub(crate) L);
@@ -469,6 +481,11 @@ impl<L: Listener> Work for PerMessage<L> {
     fn with_tracer(self: Box<Self>, tracer: Tracer) -> Box<dyn Work> {
         Box::new(PerMessage(Tracing::<dyn Listener>::new(Box::new(self.0), tracer)))
     }
+
+    #[cfg(feature = "opentelemetry")]
+    fn with_spans(self: Box<Self>, traces: Traces) -> Box<dyn Work> {
+        Box::new(PerMessage(Traced::<dyn Listener>::new(Box::new(self.0), traces)))
+    }
 }
 
 pub(crate) struct PerBatch<L>(pub(crate) L);
@@ -498,5 +515,10 @@ impl<L: BatchListener> Work for PerBatch<L> {
 
     fn with_tracer(self: Box<Self>, tracer: Tracer) -> Box<dyn Work> {
         Box::new(PerBatch(Tracing::<dyn BatchListener>::new(Box::new(self.0), tracer)))
+    }
+
+    #[cfg(feature = "opentelemetry")]
+    fn with_spans(self: Box<Self>, traces: Traces) -> Box<dyn Work> {
+        Box::new(PerBatch(Traced::<dyn BatchListener>::new(Box::new(self.0), traces)))
     }
 }

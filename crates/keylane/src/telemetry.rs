@@ -8,6 +8,7 @@ mod hot_keys;
 mod no_exporter;
 #[cfg(feature = "metrics")]
 mod series;
+mod spans;
 #[cfg(feature = "opentelemetry")]
 mod traces;
 
@@ -19,5 +20,8 @@ pub(crate) use hot_keys::{HOT, HotKeys, hottest, outstanding, time_of};
 pub(crate) use no_exporter::Exporter;
 #[cfg(feature = "metrics")]
 pub use series::BUCKETS;
+pub(crate) use spans::Spans;
 #[cfg(feature = "opentelemetry")]
-pub use traces::{Traced, Traces};
+pub(crate) use traces::Traced;
+#[cfg(feature = "opentelemetry")]
+pub use traces::Traces;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use keylane::{Consumer, ConsumerBuilder, Message, listen};
-use keylane_kafka::{KafkaProducer, KafkaSource, Record};
+use keylane_kafka::{KafkaProducer, Record};
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 
 use crate::cluster::Cluster;
@@ -19,7 +19,7 @@ fn record() -> Record<'static> {
 
 /// Runs a consumer that sends one follow-up per input, while the broker refuses every third of its
 /// first requests. Every follow-up must be stored once the inputs are committed.
-fn no_follow_up_is_lost(start: impl FnOnce(ConsumerBuilder<KafkaSource>, &Cluster) -> Consumer) {
+fn no_follow_up_is_lost(start: impl FnOnce(ConsumerBuilder, &Cluster) -> Consumer) {
     let inputs = Cluster::new(1);
     let producer = inputs.producer();
     let sent = producer.send_all(|bulk| {

@@ -134,11 +134,7 @@ fn start(
     builder.start(listener).unwrap()
 }
 
-fn builder(
-    source: impl Source + 'static,
-    recorder: &Recorder,
-    mode: Mode,
-) -> ConsumerBuilder<impl Source + 'static, Mode> {
+fn builder(source: impl Source + 'static, recorder: &Recorder, mode: Mode) -> ConsumerBuilder {
     Consumer::in_mode(mode, Recorded::new(source, recorder))
         .shards(8)
         .commit_interval(Duration::from_millis(200))

@@ -47,7 +47,7 @@ fn an_option_selects_javas_behaviour_and_one_warning_is_logged() {
         let listener = RollsBack { calls: Arc::default(), auto_commit };
         let calls = Arc::clone(&listener.calls);
         let _consumer = if topic == "rollback-per-shard" {
-            let listener = listen::per_shard_orderly(move |_| listener.clone());
+            let listener = listen::per_shard(move |_| listener.clone());
             builder.start(listener.rollback_acknowledges(acknowledges))
         } else {
             let listener = listen::orderly(move |messages, context| {

@@ -49,7 +49,7 @@ impl Group {
         Self { client, queues, calls: Arc::default() }
     }
 
-    fn start_with(&self, builder: ConsumerBuilder<RocketMqSource>) -> Consumer {
+    fn start_with(&self, builder: ConsumerBuilder) -> Consumer {
         let calls = Arc::clone(&self.calls);
         let listener = listen::each(move |message: &Message, _| {
             let offset = message.offset().get();
@@ -101,7 +101,7 @@ impl Group {
     }
 }
 
-fn builder(config: &Config) -> ConsumerBuilder<RocketMqSource> {
+fn builder(config: &Config) -> ConsumerBuilder {
     Consumer::builder(RocketMqSource::new(config.clone()).unwrap())
 }
 

@@ -33,11 +33,11 @@ pub(super) fn factory(world: &SharedWorld, member: MemberId, runtime: &Runtime) 
         SimListener { world: world.clone(), member, shard, cache }
     };
     let factory = if orderly {
-        listen::per_shard_orderly(make).into_factory()
+        listen::per_shard::<dyn crate::OrderlyListener, _>(make).into_factory()
     } else if per_message {
-        listen::per_shard(make).into_factory()
+        listen::per_shard::<dyn Listener, _>(make).into_factory()
     } else {
-        listen::per_shard_batches(make).into_factory()
+        listen::per_shard::<dyn BatchListener, _>(make).into_factory()
     };
     let factory = factory.expect("no executor is needed");
     // The simulated listener instances keep no state of their own, so they can also be declared as

@@ -1,7 +1,6 @@
 //! The builder's most common options, and `start`.
 
 use std::hash::{BuildHasher, RandomState};
-use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,8 +14,8 @@ use crate::listener::IntoListener;
 use crate::observer::Observer;
 
 /// # Starting and stopping
-impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
-    pub(crate) fn new(source: S, mode: Mode) -> Self {
+impl ConsumerBuilder {
+    pub(crate) fn new(source: Box<dyn Source>, mode: Mode) -> Self {
         // A random seed for jitter, so that consumers that fail together do not retry together.
         let seed = RandomState::new().hash_one("jitter");
         let config = Config { mode, seed, ..Config::default() };
@@ -29,7 +28,6 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
             stops_on_signal: false,
             sink: None,
             protections: super::Protections::default(),
-            mode: PhantomData,
         }
     }
 
@@ -105,7 +103,7 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
         }
         self.config.adopt_default_order(&mut self.source);
         let factory = factory.with_tracer(self.source.tracer());
-        let start = || Consumer::start(Box::new(self.source), self.config, self.sink, factory);
+        let start = || Consumer::start(self.source, self.config, self.sink, factory);
         #[cfg(feature = "signals")]
         if self.stops_on_signal {
             return crate::signals::start_with_handlers(start);
@@ -148,7 +146,7 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     /// ```
     /// # use keylane::*;
     /// # let builder = Consumer::builder(keylane_testkit::script::Script::new().source());
-    /// # fn backfill(builder: ConsumerBuilder<impl source::Source + 'static>) -> Result<(), Error> {
+    /// # fn backfill(builder: ConsumerBuilder) -> Result<(), Error> {
     /// let report = builder.stop_at_end(true).start(listen::handler(|_| Outcome::Done))?.wait()?;
     /// # Ok(())
     /// # }
@@ -203,7 +201,7 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
 }
 
 /// # Failures
-impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
+impl ConsumerBuilder {
     /// Sets the retry policy. Default: retry indefinitely.
     ///
     /// A policy that dead-letters or skips messages enables the
@@ -214,7 +212,7 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
     /// # use keylane::*;
     /// # use std::time::Duration;
     /// # fn configure(
-    /// #     builder: ConsumerBuilder<impl source::Source + 'static>,
+    /// #     builder: ConsumerBuilder,
     /// #     sink: impl DeadLetterSink + 'static,
     /// # ) {
     /// let builder = builder
@@ -292,7 +290,7 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
 }
 
 /// # Batches
-impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
+impl ConsumerBuilder {
     /// Sets the maximum number of messages per listener call. Default: 32, but 1 for an
     /// [orderly listener](crate::listen::orderly), as in RocketMQ's Java client; 1 to 65,536.
     ///
@@ -329,7 +327,7 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
 }
 
 /// # Observability
-impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
+impl ConsumerBuilder {
     /// Sets an observer, which receives every event.
     ///
     /// ```

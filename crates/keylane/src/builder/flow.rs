@@ -14,7 +14,7 @@ use crate::config::{
 ///
 /// The limits can also be set on the running [`Consumer`](crate::Consumer).
 /// While a consumer-wide limit is reached, each call takes a lock that all shards share.
-impl<S, M> ConsumerBuilder<S, M> {
+impl ConsumerBuilder {
     /// Sets how long a call, including its ticket, may take; 1 ms to 24 h.
     ///
     /// A future that takes longer is dropped, which is a failed attempt. A blocking call or a
@@ -45,7 +45,7 @@ impl<S, M> ConsumerBuilder<S, M> {
     }
 
     /// Limits concurrent calls, including open tickets; 1 up to [`shards`](Self::shards), or up to
-    /// [`open_max`](crate::AsyncListener::open_max) for an async listener.
+    /// [`open_max`](crate::listen::Async::open_max) for an async listener.
     ///
     /// ```
     /// # use keylane::*;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use keylane_source::Message;
 use keylane_source::advice::KeyAdvice;
-use keylane_source::{Message, Source};
 
 use super::ConsumerBuilder;
 #[cfg(doc)]
@@ -14,10 +14,11 @@ use crate::outcome::BoxError;
 
 /// # Keys
 ///
-/// These options exist only with per-key ordering.
-impl<S: Source + 'static> ConsumerBuilder<S> {
+/// These options need per-key ordering. In another mode, `start` rejects those that would change the
+/// order or the storage of messages.
+impl ConsumerBuilder {
     /// Sets a function that derives a message's routing key, which is used instead of the message's
-    /// own key and of the source's [default order](Source::default_order). `None` means that the
+    /// own key and of the source's [default order](keylane_source::Source::default_order). `None` means that the
     /// message has no key.
     ///
     /// The function must always return the same key for the same message. The thread that polls the
@@ -69,7 +70,7 @@ impl<S: Source + 'static> ConsumerBuilder<S> {
     }
 
     /// Sets how messages without a key are ordered. Default: [`NoKey::OneLane`], unless the source's
-    /// [default order](Source::default_order) keeps their queue's order, as RocketMQ's does.
+    /// [default order](keylane_source::Source::default_order) keeps their queue's order, as RocketMQ's does.
     ///
     /// Unless this is set, a topic whose messages mostly have no key is reported as
     /// [`KeyMissing`](crate::ProblemKind::KeyMissing).
@@ -149,7 +150,7 @@ impl<S: Source + 'static> ConsumerBuilder<S> {
     }
 
     /// Treats several routing keys as one key for ordering. Use it for an entity whose key has
-    /// several encodings. It replaces the source's [default order](Source::default_order), so
+    /// several encodings. It replaces the source's [default order](keylane_source::Source::default_order), so
     /// `order_by(0, |_, _| None)` orders by the bytes of the keys.
     ///
     /// The function gets a message and its routing key, and returns the key to order it by, or

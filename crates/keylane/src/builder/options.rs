@@ -1,12 +1,10 @@
 //! Options from a configuration file or the environment.
 
 use std::fmt;
-use std::marker::PhantomData;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use keylane_source::Source;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{self, MapAccess, Unexpected, Visitor};
 use serde::{Deserialize, Deserializer};
@@ -26,7 +24,7 @@ fn set<T, V>(target: T, value: V, setter: fn(T, V) -> T) -> T {
 /// method of the same name, or to the given function.
 macro_rules! overrides {
     (
-        $(#[$meta:meta])* $visibility:vis struct $name:ident $(<$source:ident>)? for $target:ty {
+        $(#[$meta:meta])* $visibility:vis struct $name:ident for $target:ty {
             $($field:ident: $type:ty $(=> $set:expr)?,)*
         }
     ) => {
@@ -38,7 +36,7 @@ macro_rules! overrides {
         }
 
         impl $name {
-            fn apply$(<$source: Source + 'static>)?(self, mut target: $target) -> $target {
+            fn apply(self, mut target: $target) -> $target {
                 $(if let Some(value) = self.$field {
                     target = set(target, value, overrides!(@set $field $($set)?));
                 })*
@@ -71,7 +69,7 @@ overrides! {
     /// # Ok::<(), keylane::BoxError>(())
     /// ```
     #[doc(alias("config", "settings"))]
-    pub struct Options<S> for ConsumerBuilder<S> {
+    pub struct Options for ConsumerBuilder {
         mode: Mode => |mut builder, mode| {
             builder.config.mode = mode;
             builder
@@ -192,26 +190,11 @@ struct SpillOptions {
     bytes_max: u64,
 }
 
-impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
+impl ConsumerBuilder {
     /// Applies the [`Options`] that are present, and leaves the others as they are. Call it last to
     /// let configuration override your code. [`start`](Self::start) checks the ranges.
     pub fn options(self, options: Options) -> Self {
-        options.apply(self.cast()).cast()
-    }
-
-    fn cast<N>(self) -> ConsumerBuilder<S, N> {
-        let Self { source, config, has_shards, open_max, sink, protections, .. } = self;
-        ConsumerBuilder {
-            #[cfg(feature = "signals")]
-            stops_on_signal: self.stops_on_signal,
-            source,
-            config,
-            has_shards,
-            open_max,
-            sink,
-            protections,
-            mode: PhantomData,
-        }
+        options.apply(self)
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use keylane_source::{Message, Source};
+use keylane_source::Message;
 
 use super::ConsumerBuilder;
 #[cfg(doc)]
@@ -11,7 +11,7 @@ use crate::Consumer;
 use crate::config::OutOfRange;
 
 /// # Commits and rebalances
-impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
+impl ConsumerBuilder {
     /// Sets how often changed offsets are committed. Default: 1 s; 1 ms to 1 h.
     ///
     /// With Kafka's outputs, each commit is a transaction that makes them readable. The default is
@@ -81,7 +81,7 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
 }
 
 /// # Memory and backpressure
-impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
+impl ConsumerBuilder {
     /// Sets how many bytes of key, payload and headers may be in flight in all queues together.
     /// Default: 64 MiB; 1 byte to 1 TiB. Choose it larger than any message.
     ///
@@ -165,7 +165,7 @@ impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
 }
 
 /// # Threads
-impl<S: Source + 'static, M> ConsumerBuilder<S, M> {
+impl ConsumerBuilder {
     /// Sets the prefix of the threads' names. Default: `"keylane"`, as in `keylane-source` and
     /// `keylane-shard-3`.
     pub fn thread_name(mut self, name: impl Into<String>) -> Self {

@@ -50,7 +50,7 @@ pub enum Refused {
 /// use std::time::Duration;
 ///
 /// # fn configure(
-/// #     builder: keylane::ConsumerBuilder<impl keylane::source::Source + 'static>,
+/// #     builder: keylane::ConsumerBuilder,
 /// #     sink: impl keylane::DeadLetterSink + 'static,
 /// # ) {
 /// let policy = FailurePolicy::default()

@@ -45,8 +45,8 @@ impl Consumer {
     /// consumer.stop_gracefully(Duration::from_secs(10))?;
     /// # Ok::<(), keylane::Error>(())
     /// ```
-    pub fn builder<S: Source + 'static>(source: S) -> ConsumerBuilder<S> {
-        ConsumerBuilder::new(source, Mode::default())
+    pub fn builder(source: impl Source + 'static) -> ConsumerBuilder {
+        Self::in_mode(Mode::default(), source)
     }
 
     /// Returns a builder for any ordering mode:
@@ -58,17 +58,8 @@ impl Consumer {
     /// let builder = Consumer::in_mode(Mode::QueueLocked, source).shards(4);
     /// # drop(builder);
     /// ```
-    ///
-    /// That builder lacks the options for keys:
-    ///
-    /// ```compile_fail
-    /// # use keylane::{Consumer, Mode, NoKey};
-    /// # use keylane_testkit::script::Script;
-    /// # let source = Script::new().source();
-    /// let builder = Consumer::in_mode(Mode::QueueLocked, source).no_key(NoKey::Spread);
-    /// ```
-    pub fn in_mode<S: Source + 'static>(mode: Mode, source: S) -> ConsumerBuilder<S, Mode> {
-        ConsumerBuilder::new(source, mode)
+    pub fn in_mode(mode: Mode, source: impl Source + 'static) -> ConsumerBuilder {
+        ConsumerBuilder::new(Box::new(source), mode)
     }
 
     pub(crate) fn start(

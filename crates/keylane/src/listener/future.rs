@@ -12,6 +12,9 @@ use super::{Batch, Context, Env, Factory, Futures, IntoListener};
 use crate::error::Error;
 use crate::outcome::{BatchHandled, Handled};
 use crate::pipeline::{AsyncTask, Call, CancelReason, CancelSignal, Ended, Run};
+use crate::telemetry::Spans;
+#[cfg(feature = "opentelemetry")]
+use crate::telemetry::Traces;
 
 /// The default limit on concurrent futures.
 const OPEN_MAX: usize = 1_000;
@@ -216,27 +219,45 @@ impl<'a> IntoIterator for &'a AsyncBatch {
     }
 }
 
-/// An async listener, created by [`listen::async_each_on`](crate::listen::async_each_on) and the
-/// other async constructors.
-pub struct AsyncListener<E, F, K> {
-    /// The executor, or the error that `start` returns if no runtime was found.
-    executor: Result<E, Error>,
-    handle: F,
+/// Binds a listener's closure to its executor, once it is known whether its calls get spans.
+type Bind = Box<dyn FnOnce(Spans) -> Result<Arc<dyn Futures>, Error> + Send + Sync>;
+
+/// A listener that returns a future for each message or batch.
+pub struct Async {
+    bind: Bind,
+    per_message: bool,
     open_max: usize,
-    _kind: K,
+    spans: Spans,
 }
 
-/// Marks an [`AsyncListener`] that creates one future per message.
-#[derive(Debug, Clone, Copy)]
-pub struct EachMessage;
+impl Async {
+    /// `start` returns the error if there is no executor.
+    pub(super) fn each<Fut: Future<Output = Handled> + Send + 'static>(
+        executor: Result<impl Executor, Error>,
+        handle: impl Fn(Message, AsyncContext) -> Fut + Send + Sync + 'static,
+    ) -> Self {
+        let bind: Bind = Box::new(|_spans| {
+            #[cfg(feature = "opentelemetry")]
+            if let Some(traces) = _spans.into_traces() {
+                return Ok(message_futures(executor?, traces.around_messages(handle)));
+            }
+            Ok(message_futures(executor?, handle))
+        });
+        Self { bind, per_message: true, open_max: OPEN_MAX, spans: Spans::default() }
+    }
 
-/// Marks an [`AsyncListener`] that creates one future per batch.
-#[derive(Debug, Clone, Copy)]
-pub struct EachBatch;
-
-impl<E, F, K> AsyncListener<E, F, K> {
-    pub(super) fn new(executor: Result<E, Error>, handle: F, kind: K) -> Self {
-        Self { executor, handle, open_max: OPEN_MAX, _kind: kind }
+    pub(super) fn batches<Fut: Future<Output = BatchHandled> + Send + 'static>(
+        executor: Result<impl Executor, Error>,
+        handle: impl Fn(AsyncBatch) -> Fut + Send + Sync + 'static,
+    ) -> Self {
+        let bind: Bind = Box::new(|_spans| {
+            #[cfg(feature = "opentelemetry")]
+            if let Some(traces) = _spans.into_traces() {
+                return Ok(batch_futures(executor?, traces.around_batches(handle)));
+            }
+            Ok(batch_futures(executor?, handle))
+        });
+        Self { bind, per_message: false, open_max: OPEN_MAX, spans: Spans::default() }
     }
 
     /// Sets the maximum number of concurrent futures. Default: 1,000; at least 1. Set it to the
@@ -249,53 +270,44 @@ impl<E, F, K> AsyncListener<E, F, K> {
         self
     }
 
-    /// Wraps the closure that creates the futures.
+    /// Gives each message a span, or each batch a span with a link for each message. It is the
+    /// current span whenever the future is polled.
     #[cfg(feature = "opentelemetry")]
-    pub(crate) fn map<G>(self, around: impl FnOnce(F) -> G) -> AsyncListener<E, G, K> {
-        let Self { executor, handle, open_max, _kind } = self;
-        AsyncListener { executor, handle: around(handle), open_max, _kind }
+    #[must_use]
+    pub fn traced(self, traces: Traces) -> Self {
+        Self { spans: traces.into(), ..self }
     }
+}
 
-    fn checked_open_max(&self) -> Result<usize, Error> {
+impl fmt::Debug for Async {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Async").field("open_max", &self.open_max).finish_non_exhaustive()
+    }
+}
+
+impl IntoListener for Async {
+    fn into_factory(self) -> Result<Factory, Error> {
         if self.open_max == 0 {
             return Err(Error::config("open_max", 0, "at least 1"));
         }
-        Ok(self.open_max)
+        Ok(Factory::futures(self.per_message, self.open_max, (self.bind)(self.spans)?))
     }
 }
 
-impl<E, F, K> fmt::Debug for AsyncListener<E, F, K> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AsyncListener").field("open_max", &self.open_max).finish_non_exhaustive()
-    }
+fn message_futures<Fut: Future<Output = Handled> + Send + 'static>(
+    executor: impl Executor,
+    handle: impl Fn(Message, AsyncContext) -> Fut + Send + Sync + 'static,
+) -> Arc<dyn Futures> {
+    let handle = Arc::new(handle);
+    Arc::new(Spawner { executor, run: move |task| run_messages(task, Arc::clone(&handle)) })
 }
 
-impl<E, F, Fut> IntoListener for AsyncListener<E, F, EachMessage>
-where
-    E: Executor,
-    F: Fn(Message, AsyncContext) -> Fut + Send + Sync + 'static,
-    Fut: Future<Output = Handled> + Send + 'static,
-{
-    fn into_factory(self) -> Result<Factory, Error> {
-        let open_max = self.checked_open_max()?;
-        let (executor, handle) = (self.executor?, Arc::new(self.handle));
-        let run = move |task| run_messages(task, Arc::clone(&handle));
-        Ok(Factory::futures(true, open_max, Spawner { executor, run }))
-    }
-}
-
-impl<E, F, Fut> IntoListener for AsyncListener<E, F, EachBatch>
-where
-    E: Executor,
-    F: Fn(AsyncBatch) -> Fut + Send + Sync + 'static,
-    Fut: Future<Output = BatchHandled> + Send + 'static,
-{
-    fn into_factory(self) -> Result<Factory, Error> {
-        let open_max = self.checked_open_max()?;
-        let (executor, handle) = (self.executor?, Arc::new(self.handle));
-        let run = move |task| run_batches(task, Arc::clone(&handle));
-        Ok(Factory::futures(false, open_max, Spawner { executor, run }))
-    }
+fn batch_futures<Fut: Future<Output = BatchHandled> + Send + 'static>(
+    executor: impl Executor,
+    handle: impl Fn(AsyncBatch) -> Fut + Send + Sync + 'static,
+) -> Arc<dyn Futures> {
+    let handle = Arc::new(handle);
+    Arc::new(Spawner { executor, run: move |task| run_batches(task, Arc::clone(&handle)) })
 }
 
 /// Spawns `run` for each task.

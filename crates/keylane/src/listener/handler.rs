@@ -2,11 +2,10 @@
 
 use keylane_source::Message;
 
-use super::listen::{Batches, Each, batches, each};
 #[cfg(feature = "tokio")]
-use super::{AsyncBatch, AsyncContext, AsyncListener, EachBatch, EachMessage};
-use super::{Batch, Context};
-use crate::outcome::{BatchHandled, BatchOutcome, Handled, Outcome};
+use super::listen::Async;
+use super::listen::{Blocking, batches, each};
+use crate::outcome::{BatchOutcome, Outcome};
 use crate::reply::Reply;
 
 /// Calls a blocking function for each message, on all threads in parallel. Calls for one key run
@@ -37,9 +36,7 @@ use crate::reply::Reply;
 /// });
 /// # drop(listener);
 /// ```
-pub fn handler<F, R>(
-    handle: F,
-) -> Each<impl Fn(&Message, &mut Context<'_>) -> Handled + Send + Sync + 'static>
+pub fn handler<F, R>(handle: F) -> Blocking
 where
     F: Fn(&Message) -> R + Send + Sync + 'static,
     R: Reply<Outcome>,
@@ -50,7 +47,7 @@ where
 /// Awaits a function for each message, on the tokio runtime in which you call this. Each call gets
 /// a clone of `state`: a connection pool, a client, an `Arc`, or `()`.
 ///
-/// Calls for one key run sequentially, and up to [`open_max`](AsyncListener::open_max) keys run at
+/// Calls for one key run sequentially, and up to [`open_max`](Async::open_max) keys run at
 /// a time. An error is a failed attempt. [`async_each`](super::listen::async_each) describes when a
 /// future is dropped.
 ///
@@ -75,10 +72,7 @@ where
 /// # }
 /// ```
 #[cfg(feature = "tokio")]
-pub fn async_handler<S, F, Fut>(
-    state: S,
-    handle: F,
-) -> AsyncListener<tokio::runtime::Handle, impl AsyncHandle, EachMessage>
+pub fn async_handler<S, F, Fut>(state: S, handle: F) -> Async
 where
     S: Clone + Send + Sync + 'static,
     F: Fn(Message, S) -> Fut + Send + Sync + 'static,
@@ -88,24 +82,6 @@ where
         let reply = handle(message, state.clone());
         async move { reply.await.into_outcome() }
     })
-}
-
-/// A closure for [`async_each`](super::listen::async_each). This trait lets a return type name the
-/// closure's future without boxing it.
-#[cfg(feature = "tokio")]
-pub trait AsyncHandle:
-    Fn(Message, AsyncContext) -> <Self as AsyncHandle>::Future + Send + Sync + 'static
-{
-    type Future: Future<Output = Handled> + Send + 'static;
-}
-
-#[cfg(feature = "tokio")]
-impl<F, Fut> AsyncHandle for F
-where
-    F: Fn(Message, AsyncContext) -> Fut + Send + Sync + 'static,
-    Fut: Future<Output = Handled> + Send + 'static,
-{
-    type Future = Fut;
 }
 
 /// Calls a blocking function for up to [`batch_max`](crate::ConsumerBuilder::batch_max) messages,
@@ -132,9 +108,7 @@ where
 /// let listener = listen::batch_handler(move |batch| store(batch, &pool));
 /// # drop(listener);
 /// ```
-pub fn batch_handler<F, R>(
-    handle: F,
-) -> Batches<impl Fn(&Batch<'_>) -> BatchHandled + Send + Sync + 'static>
+pub fn batch_handler<F, R>(handle: F) -> Blocking
 where
     F: Fn(&[Message]) -> R + Send + Sync + 'static,
     R: Reply<BatchOutcome>,
@@ -166,10 +140,7 @@ where
 /// # }
 /// ```
 #[cfg(feature = "tokio")]
-pub fn async_batch_handler<S, F, Fut>(
-    state: S,
-    handle: F,
-) -> AsyncListener<tokio::runtime::Handle, impl AsyncBatchHandle, EachBatch>
+pub fn async_batch_handler<S, F, Fut>(state: S, handle: F) -> Async
 where
     S: Clone + Send + Sync + 'static,
     F: Fn(Vec<Message>, S) -> Fut + Send + Sync + 'static,
@@ -179,21 +150,4 @@ where
         let reply = handle(batch.messages, state.clone());
         async move { reply.await.into_outcome() }
     })
-}
-
-/// The equivalent of [`AsyncHandle`] for batches.
-#[cfg(feature = "tokio")]
-pub trait AsyncBatchHandle:
-    Fn(AsyncBatch) -> <Self as AsyncBatchHandle>::Future + Send + Sync + 'static
-{
-    type Future: Future<Output = BatchHandled> + Send + 'static;
-}
-
-#[cfg(feature = "tokio")]
-impl<F, Fut> AsyncBatchHandle for F
-where
-    F: Fn(AsyncBatch) -> Fut + Send + Sync + 'static,
-    Fut: Future<Output = BatchHandled> + Send + 'static,
-{
-    type Future = Fut;
 }

@@ -27,6 +27,8 @@ use super::{Env, Tracer, Work};
 use crate::marked::Mark;
 use crate::outcome::BoxError;
 use crate::pipeline::{Call, CancelReason, CancelSignal, Verdict, Verdicts};
+#[cfg(feature = "opentelemetry")]
+use crate::telemetry::{Traced, Traces};
 use crate::text::error_chain;
 
 /// The bounds of the suspend time, which are those of RocketMQ.
@@ -59,7 +61,7 @@ pub enum OrderlyStatus {
 /// A listener that handles the messages of one lane at a time: of one key in key-sharded mode, of
 /// one queue in queue-locked mode. `start` rejects it in concurrent mode.
 ///
-/// Use it with [`listen::per_shard_orderly`](super::listen::per_shard_orderly); for a closure, see
+/// Use it with [`listen::per_shard`](super::listen::per_shard); for a closure, see
 /// [`listen::orderly`](super::listen::orderly). See [`Listener`](super::Listener) about threads,
 /// state and panics.
 pub trait OrderlyListener: Send + 'static {
@@ -213,20 +215,24 @@ impl AutoCommitRollback {
     }
 }
 
-pub(crate) struct PerOrderly<L> {
-    listener: L,
+pub(crate) struct PerOrderly {
+    listener: Box<dyn OrderlyListener>,
     suspend: Duration,
     rollback: Arc<AutoCommitRollback>,
 }
 
-impl<L> PerOrderly<L> {
-    pub(super) fn new(listener: L, suspend: Duration, rollback: &Arc<AutoCommitRollback>) -> Self {
+impl PerOrderly {
+    pub(super) fn new(
+        listener: Box<dyn OrderlyListener>,
+        suspend: Duration,
+        rollback: &Arc<AutoCommitRollback>,
+    ) -> Self {
         let suspend = suspend.clamp(SUSPEND_MIN, SUSPEND_MAX);
         Self { listener, suspend, rollback: Arc::clone(rollback) }
     }
 }
 
-impl<L: OrderlyListener> Work for PerOrderly<L> {
+impl Work for PerOrderly {
     fn run(&mut self, call: &Call, _messages: Range<usize>, env: Env<'_>, verdicts: &mut Verdicts) {
         let mut context = OrderlyContext::new(call, env, self.suspend);
         call.count_delivered(call.len());
@@ -254,8 +260,12 @@ impl<L: OrderlyListener> Work for PerOrderly<L> {
     }
 
     fn with_tracer(self: Box<Self>, tracer: Tracer) -> Box<dyn Work> {
-        let listener = Tracing::<dyn OrderlyListener>::new(Box::new(self.listener), tracer);
-        Box::new(PerOrderly::new(listener, self.suspend, &self.rollback))
+        Box::new(Self { listener: Box::new(Tracing::new(self.listener, tracer)), ..*self })
+    }
+
+    #[cfg(feature = "opentelemetry")]
+    fn with_spans(self: Box<Self>, traces: Traces) -> Box<dyn Work> {
+        Box::new(Self { listener: Box::new(Traced::new(self.listener, traces)), ..*self })
     }
 }
 

@@ -1,15 +1,13 @@
 //! Listeners from a plain function and a state that stays on its shard's thread.
 
 use std::cell::RefCell;
-use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use keylane_source::{Message, QueueId};
 
-use super::listen::try_per_shard;
-use super::{Context, Factory, IntoListener, Listener};
-use crate::error::Error;
+use super::kinds::Blocking;
+use super::{Context, Factory, Listener, PerMessage, creation_error};
 use crate::outcome::{BoxError, Handled, Outcome};
 use crate::reply::Reply;
 
@@ -45,14 +43,14 @@ use crate::reply::Reply;
 /// );
 /// # drop(listener);
 /// ```
-pub fn stateful<S, C, F, R>(create: C, handle: F) -> Stateful
+pub fn stateful<S, C, F, R>(create: C, handle: F) -> Blocking
 where
     S: 'static,
     C: Fn(usize) -> Result<S, BoxError> + Send + Sync + 'static,
     F: Fn(&Message, &mut S) -> R + Send + Sync + 'static,
     R: Reply<Outcome>,
 {
-    Stateful { drops_on_revoke: true, ..stateful_with_hook(create, handle, |_, _| {}) }
+    Blocking::new(Factory { drops_on_revoke: true, ..factory(create, handle, |_, _| {}) })
 }
 
 /// Like [`stateful`], but keeps each shard's state when a queue is revoked, lost or reset, and calls
@@ -89,7 +87,7 @@ where
 /// );
 /// # drop(listener);
 /// ```
-pub fn stateful_with_hook<S, C, F, R, H>(create: C, handle: F, on_revoked: H) -> Stateful
+pub fn stateful_with_hook<S, C, F, R, H>(create: C, handle: F, on_revoked: H) -> Blocking
 where
     S: 'static,
     C: Fn(usize) -> Result<S, BoxError> + Send + Sync + 'static,
@@ -97,33 +95,38 @@ where
     R: Reply<Outcome>,
     H: Fn(QueueId, &mut S) + Send + Sync + 'static,
 {
-    let (handle, on_revoked) = (Arc::new(handle), Arc::new(on_revoked));
-    let create = Box::new(move |shard| {
-        let (handle, on_revoked) = (Arc::clone(&handle), Arc::clone(&on_revoked));
-        let state = Rc::new(RefCell::new(create(shard)?));
+    Blocking::new(factory(create, handle, on_revoked))
+}
+
+fn factory<S: 'static, R: Reply<Outcome>>(
+    create: impl Fn(usize) -> Result<S, BoxError> + Send + Sync + 'static,
+    handle: impl Fn(&Message, &mut S) -> R + Send + Sync + 'static,
+    on_revoked: impl Fn(QueueId, &mut S) + Send + Sync + 'static,
+) -> Factory {
+    let handle = Arc::new(handle);
+    let on_revoked = Arc::new(on_revoked);
+    let factory = Factory::per_message(move |shard| {
+        let state = create(shard).map_err(creation_error)?;
+        let state = Rc::new(RefCell::new(state));
         let hooked = Rc::clone(&state);
-        Ok(Local {
-            handle: Box::new(move |message, _| {
+        let handle = Arc::clone(&handle);
+        let on_revoked = Arc::clone(&on_revoked);
+        let previous = LOCAL.replace(Some(Local {
+            handle: Box::new(move |message| {
                 handle(message, &mut state.borrow_mut()).into_outcome()
             }),
             on_revoked: Box::new(move |queue| on_revoked(queue, &mut hooked.borrow_mut())),
-        })
+        }));
+        debug_assert!(previous.is_none(), "an instance is dropped before the next is made");
+        Ok(Box::new(PerMessage(OnThread)))
     });
-    Stateful { create, drops_on_revoke: false }
+    Factory { is_thread_bound: true, ..factory }
 }
-
-type Handle = Box<dyn FnMut(&Message, &mut Context<'_>) -> Handled>;
 
 /// One shard's handler and hook, which own its state.
-pub(crate) struct Local {
-    pub(crate) handle: Handle,
+struct Local {
+    handle: Box<dyn FnMut(&Message) -> Handled>,
     on_revoked: Box<dyn FnMut(QueueId)>,
-}
-
-/// The listener returned by [`stateful`] and [`stateful_with_hook`].
-pub struct Stateful {
-    pub(crate) create: Box<dyn Fn(usize) -> Result<Local, BoxError> + Send + Sync>,
-    pub(crate) drops_on_revoke: bool,
 }
 
 thread_local! {
@@ -140,8 +143,8 @@ fn with_local<T>(call: impl FnOnce(&mut Local) -> T) -> T {
 struct OnThread;
 
 impl Listener for OnThread {
-    fn on_message(&mut self, message: &Message, context: &mut Context<'_>) -> Handled {
-        with_local(|local| (local.handle)(message, context))
+    fn on_message(&mut self, message: &Message, _: &mut Context<'_>) -> Handled {
+        with_local(|local| (local.handle)(message))
     }
 
     fn on_revoked(&mut self, queue: QueueId) {
@@ -156,23 +159,5 @@ impl Listener for OnThread {
 impl Drop for OnThread {
     fn drop(&mut self) {
         drop(LOCAL.take());
-    }
-}
-
-impl IntoListener for Stateful {
-    fn into_factory(self) -> Result<Factory, Error> {
-        let Self { create, drops_on_revoke } = self;
-        let listener = try_per_shard(move |shard| {
-            let previous = LOCAL.replace(Some(create(shard)?));
-            debug_assert!(previous.is_none(), "an instance is dropped before the next is made");
-            Ok(OnThread)
-        });
-        Ok(Factory { is_thread_bound: true, drops_on_revoke, ..listener.into_factory()? })
-    }
-}
-
-impl fmt::Debug for Stateful {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Stateful")
     }
 }

@@ -19,7 +19,7 @@ use crate::outcome::{BatchHandled, BatchOutcome, Handled, Outcome};
 
 mod listeners;
 
-pub use listeners::Traced;
+pub(crate) use listeners::Traced;
 
 /// Gives each handled message a span: `listen::each(…).traced(Traces::new("kafka", "billing"))`.
 ///

@@ -8,11 +8,9 @@ use keylane::{
     BatchOutcome, CancelReason, Consumer, ConsumerBuilder, Event, Message, OrderlyStatus, Outcome,
     listen,
 };
-use keylane_testkit::script::{Script, ScriptedSource};
+use keylane_testkit::script::Script;
 
 use crate::support::*;
-
-type Builder = ConsumerBuilder<ScriptedSource>;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -100,7 +98,11 @@ impl Fixture {
     }
 
     /// Returns once the first call is running.
-    fn start(&self, kind: Kind, options: impl FnOnce(Builder) -> Builder) -> Consumer {
+    fn start(
+        &self,
+        kind: Kind,
+        options: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
+    ) -> Consumer {
         let events = self.events.clone();
         let builder = Consumer::builder(self.script.source())
             .shards(1)

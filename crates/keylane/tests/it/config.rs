@@ -52,9 +52,7 @@ impl Source for Untouched {
 
 /// Returns the error that `start` reports for these options. The factory must not be called.
 #[track_caller]
-fn rejected(
-    options: impl FnOnce(ConsumerBuilder<Untouched>) -> ConsumerBuilder<Untouched>,
-) -> String {
+fn rejected(options: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder) -> String {
     let builder = options(Consumer::builder(Untouched).thread_name("rejected"));
     let listener = listen::per_shard(|_| -> Never { unreachable!() });
     let error = builder.start(listener).expect_err("it cannot work");
@@ -77,7 +75,7 @@ impl keylane::Listener for Never {
 }
 
 /// A function that sets invalid options, and the expected error message.
-type Wrong = (fn(ConsumerBuilder<Untouched>) -> ConsumerBuilder<Untouched>, &'static str);
+type Wrong = (fn(ConsumerBuilder) -> ConsumerBuilder, &'static str);
 
 #[test]
 fn scenario_23_sizes_of_zero_and_beyond_are_rejected_by_a_sentence() {

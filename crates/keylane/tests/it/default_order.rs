@@ -5,11 +5,9 @@ use keylane::{
     Consumer, ConsumerBuilder, Effect, Event, Message, NoKey, Outcome, QueueId, Rule, Subject,
     Until, listen,
 };
-use keylane_testkit::script::{Script, ScriptedSource};
+use keylane_testkit::script::Script;
 
 use crate::support::*;
-
-type Builder = ConsumerBuilder<ScriptedSource>;
 
 /// Applies to queue 0. A key `q…` or no key is in the queue's lane, and `n-NAME-…` in a named one.
 struct ByPrefix(u32);
@@ -42,7 +40,11 @@ fn keyed(queue: QueueId, at: u64, key: Option<&str>) -> Message {
 
 /// Fails the first message, and returns the offsets of the others that have run nevertheless. The
 /// last one must be among them. They share a shard, which takes them in order.
-fn overtaking(queue: QueueId, keys: &[Option<&str>], options: fn(Builder) -> Builder) -> Vec<u64> {
+fn overtaking(
+    queue: QueueId,
+    keys: &[Option<&str>],
+    options: fn(ConsumerBuilder) -> ConsumerBuilder,
+) -> Vec<u64> {
     let script = Script::new();
     script.set_default_order(ByPrefix(1));
     script.append(queue, (0..).zip(keys).map(|(at, key)| keyed(queue, at, *key)));
@@ -80,16 +82,17 @@ fn keys_with_one_name_share_a_lane() {
 #[test]
 fn the_consumers_options_replace_the_default_order() {
     assert_eq!(overtaking(q(0), &MIXED, |builder| builder.order_by(0, |_, _| None)), [1, 2, 3, 4]);
-    let routed = |builder: Builder| builder.route_by(|message| Ok(message.key_bytes().cloned()));
+    let routed =
+        |builder: ConsumerBuilder| builder.route_by(|message| Ok(message.key_bytes().cloned()));
     assert_eq!(overtaking(q(0), &MIXED, routed), [1, 2, 3, 4]);
     assert_eq!(overtaking(q(0), &MIXED, |builder| builder.no_key(NoKey::OneLane)), [2, 4]);
-    let layered = |builder: Builder| builder.order_by(0, |_, _| None).keep_queue_lanes();
+    let layered = |builder: ConsumerBuilder| builder.order_by(0, |_, _| None).keep_queue_lanes();
     assert_eq!(overtaking(q(0), &MIXED, layered), [4]);
 }
 
 #[test]
 fn a_rule_selects_its_key_within_a_queues_lane() {
-    let skips = |builder: Builder| {
+    let skips = |builder: ConsumerBuilder| {
         let until = Until::Offsets(vec![(q(0), position(3))]);
         builder.rules([Rule::new(Subject::key("q1"), Effect::Skip(until))])
     };
@@ -135,7 +138,10 @@ fn finish(script: &Script) -> (usize, bool) {
     finish_with(script, |builder| builder)
 }
 
-fn finish_with(script: &Script, options: impl FnOnce(Builder) -> Builder) -> (usize, bool) {
+fn finish_with(
+    script: &Script,
+    options: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
+) -> (usize, bool) {
     let events = Events::default();
     let calls = Log::default();
     let builder = Consumer::builder(script.restart()).stop_at_end(true).observer(events.clone());
@@ -163,7 +169,7 @@ fn keys_that_were_listed_without_any_order_are_read_only_by_version_0_of_order_b
     for (version, expected) in [(0, (0, false)), (1, (4_000, true))] {
         let script = listed_by_key();
         script.set_default_order(ByPrefix(1));
-        let by_bytes = |builder: Builder| builder.order_by(version, |_, _| None);
+        let by_bytes = |builder: ConsumerBuilder| builder.order_by(version, |_, _| None);
         assert_eq!(finish_with(&script, by_bytes), expected);
     }
 }

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
 use keylane::source::{Message, SourceEvent};
 use keylane::{Consumer, ConsumerBuilder, Mode, Outcome, listen};
-use keylane_testkit::memory::{MemorySource, MemoryTopic};
-use keylane_testkit::tap::{Tap, Tapped};
+use keylane_testkit::memory::MemoryTopic;
+use keylane_testkit::tap::Tap;
 
 use crate::support::{Latch, PATIENCE, eventually};
 
@@ -24,9 +24,7 @@ impl Tap for Largest {
     }
 }
 
-type Builder = ConsumerBuilder<Tapped<MemorySource, Largest>>;
-
-fn backlog(queues: u32, largest: &Largest) -> (MemoryTopic, Builder) {
+fn backlog(queues: u32, largest: &Largest) -> (MemoryTopic, ConsumerBuilder) {
     let topic = MemoryTopic::generate("t", queues, MESSAGES, |queue, offset| {
         Message::new(queue, offset).with_key(format!("{queue}/{offset}"))
     });
@@ -35,7 +33,7 @@ fn backlog(queues: u32, largest: &Largest) -> (MemoryTopic, Builder) {
 }
 
 /// Returns the largest fetch once the queues are paused behind calls that hang.
-fn largest_fetch(queues: u32, configure: fn(Builder) -> Builder) -> usize {
+fn largest_fetch(queues: u32, configure: fn(ConsumerBuilder) -> ConsumerBuilder) -> usize {
     let largest = Largest::default();
     let latch = Latch::new();
     let release = latch.clone();
@@ -79,7 +77,7 @@ fn a_slow_listener_keeps_the_small_fetch() {
 
 #[test]
 fn a_large_window_grows_no_fetch_that_workers_cannot_use() {
-    fn wide(builder: Builder) -> Builder {
+    fn wide(builder: ConsumerBuilder) -> ConsumerBuilder {
         builder.in_flight_max(8_000)
     }
     assert_eq!(largest_fetch(1, wide), 1_024);

@@ -8,7 +8,7 @@ use keylane::source::QueueId;
 use keylane::{
     Consumer, ConsumerBuilder, Event, FailurePolicy, Message, Outcome, ProblemKind, listen,
 };
-use keylane_testkit::script::{Script, ScriptedSource};
+use keylane_testkit::script::Script;
 
 use crate::support::{Kind, Letters, MS, PATIENCE, Rig, SECOND, Step, eventually, now, offset, q};
 
@@ -32,7 +32,7 @@ fn script() -> Script {
     script
 }
 
-fn builder(script: &Script, policy: FailurePolicy) -> ConsumerBuilder<ScriptedSource> {
+fn builder(script: &Script, policy: FailurePolicy) -> ConsumerBuilder {
     let builder = Consumer::builder(script.source()).shards(4).commit_interval(5 * MS);
     builder.failure(policy).dead_letters(Letters::default())
 }

@@ -2,11 +2,9 @@
 
 use keylane::source::ResetCause;
 use keylane::{Consumer, ConsumerBuilder, Event, Message, Outcome, listen};
-use keylane_testkit::script::{Script, ScriptedSource};
+use keylane_testkit::script::Script;
 
 use crate::support::*;
-
-type Builder = ConsumerBuilder<ScriptedSource>;
 
 /// Even offsets belong to 100 keys that fail in the first run.
 fn topic(messages: u64) -> Script {
@@ -20,12 +18,15 @@ fn message(at: u64) -> Message {
     Message::new(q(0), offset(at)).with_key((at % 200).to_string())
 }
 
-fn by_own_key(builder: Builder) -> Builder {
+fn by_own_key(builder: ConsumerBuilder) -> ConsumerBuilder {
     builder.route_by(|message| Ok(message.key_bytes().cloned()))
 }
 
 /// Runs until all odd offsets are finished.
-fn fail_even(script: &Script, options: impl Fn(Builder) -> Builder) -> (Consumer, Events) {
+fn fail_even(
+    script: &Script,
+    options: impl Fn(ConsumerBuilder) -> ConsumerBuilder,
+) -> (Consumer, Events) {
     let (events, half) = (Events::default(), script.look(|state| state.end(q(0))).get() / 2);
     let builder = Consumer::builder(script.restart()).failure(no_retry()).observer(events.clone());
     script.assign(q(0));
@@ -41,7 +42,7 @@ fn fail_even(script: &Script, options: impl Fn(Builder) -> Builder) -> (Consumer
 }
 
 /// Finishes the topic. Returns the number of redelivered odd offsets, and whether routing had changed.
-fn finish(script: &Script, options: impl Fn(Builder) -> Builder) -> (usize, bool) {
+fn finish(script: &Script, options: impl Fn(ConsumerBuilder) -> ConsumerBuilder) -> (usize, bool) {
     let (events, calls) = (Events::default(), Log::default());
     let builder = Consumer::builder(script.restart()).stop_at_end(true).observer(events.clone());
     script.assign(q(0));
@@ -89,7 +90,7 @@ fn inherited_keys_are_carried_forward_even_where_the_form_is_disabled() {
 fn keys_of_a_former_order_are_read_and_then_replaced() {
     // Pairs of keys with the same parity share a lane.
     let former = |it: &Message, _: &[u8]| Some((it.offset().get() % 100).to_string().into_bytes());
-    let current = |it: Builder| it.order_by(2, |_, _| None);
+    let current = |it: ConsumerBuilder| it.order_by(2, |_, _| None);
     let script = topic(8_000);
     fail_even(&script, |it| it.order_by(1, former)).0.stop(PATIENCE).unwrap();
     let (upgraded, _) = fail_even(&script, |it| current(it).former_order_by(1, former));
@@ -124,13 +125,13 @@ fn a_changed_version_redelivers_from_the_watermark_in_both_forms() {
 
 #[test]
 fn other_routing_discards_the_keys() {
-    let other = |it: Builder| it.route_by(|_| Ok(Some("all".into())));
+    let other = |it: ConsumerBuilder| it.route_by(|_| Ok(Some("all".into())));
     let script = topic(8_000);
     fail_even(&script, |it| it).0.stop(PATIENCE).unwrap();
     assert_eq!(finish(&script, other), (4_000, true));
 
     let script = topic(8_000);
-    let versioned = |it: Builder| it.route_version(1).metadata_by_key(true);
+    let versioned = |it: ConsumerBuilder| it.route_version(1).metadata_by_key(true);
     fail_even(&script, |it| versioned(by_own_key(it))).0.stop(PATIENCE).unwrap();
     assert_eq!(finish(&script, |it| versioned(other(it))), (4_000, true));
 }
@@ -163,7 +164,7 @@ fn offsets_that_a_truncation_reuses_are_not_finished_by_key() {
 
 #[test]
 fn a_message_whose_routing_fails_once_is_not_finished_by_key() {
-    let by_key = |it: Builder| it.route_version(1).metadata_by_key(true);
+    let by_key = |it: ConsumerBuilder| it.route_version(1).metadata_by_key(true);
     let script = topic(8_000);
     fail_even(&script, |it| by_key(by_own_key(it))).0.stop(PATIENCE).unwrap();
 
@@ -194,7 +195,7 @@ fn a_message_whose_routing_fails_once_is_not_finished_by_key() {
 
 #[test]
 fn ignored_metadata_is_replaced_before_the_first_call() {
-    let changes: [fn(Builder) -> Builder; 3] = [
+    let changes: [fn(ConsumerBuilder) -> ConsumerBuilder; 3] = [
         |it| by_own_key(it).route_version(2),
         |it| by_own_key(it).route_version(1).no_key(keylane::NoKey::ByQueue),
         // Only the first message reveals this change.

@@ -78,7 +78,7 @@ fn one_instance_per_shard_keeps_its_state_and_is_told_of_the_end() {
     let rig = Rig::with_queues(1);
     rig.produce_all(q(0), (0..10).map(|_| "0"));
     let lives = Lives::default();
-    let listener = listen::per_shard({
+    let listener = listen::per_shard::<dyn Listener, _>({
         let lives = lives.clone();
         move |shard| Instance::new(shard, &lives, "")
     });
@@ -94,7 +94,7 @@ fn one_batch_instance_per_shard_is_told_of_revoked_queues_and_of_the_end() {
     let rig = Rig::with_queues(2);
     rig.produce_all(q(0), (0..10).map(|_| "0"));
     let lives = Lives::default();
-    let listener = listen::per_shard_batches({
+    let listener = listen::per_shard::<dyn BatchListener, _>({
         let lives = lives.clone();
         move |shard| Instance::new(shard, &lives, "")
     });
@@ -114,7 +114,7 @@ fn one_batch_instance_per_shard_is_told_of_revoked_queues_and_of_the_end() {
 fn every_shard_is_told_of_a_queue_that_ended_before_it_comes_again() {
     let rig = Rig::with_queues(1);
     let lives = Lives::default();
-    let listener = listen::per_shard({
+    let listener = listen::per_shard::<dyn Listener, _>({
         let lives = lives.clone();
         move |shard| Instance::new(shard, &lives, "")
     });
@@ -136,7 +136,7 @@ fn after_a_panic_the_instance_is_dropped_and_made_anew() {
     let rig = Rig::with_queues(1);
     rig.produce_all(q(0), ["a", "a", "panic", "a", "a"]);
     let lives = Lives::default();
-    let listener = listen::per_shard({
+    let listener = listen::per_shard::<dyn Listener, _>({
         let lives = lives.clone();
         move |shard| Instance::new(shard, &lives, "")
     });
@@ -159,7 +159,7 @@ fn hooks_and_drops_may_panic_and_are_reported() {
     ] {
         let rig = Rig::with_queues(2);
         let lives = Lives::default();
-        let listener = listen::per_shard({
+        let listener = listen::per_shard::<dyn Listener, _>({
             let lives = lives.clone();
             move |shard| Instance::new(shard, &lives, panics_at)
         });

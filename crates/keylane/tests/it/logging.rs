@@ -5,7 +5,7 @@ use keylane::{
     CircuitBreaker, Consumer, ConsumerBuilder, Effect, Event, Exhausted, FailurePolicy, Outcome,
     Rule, Subject, listen,
 };
-use keylane_testkit::script::{Script, ScriptedSource};
+use keylane_testkit::script::Script;
 use log::Level;
 
 use crate::support::*;
@@ -13,7 +13,7 @@ use crate::support::*;
 const ADDRESS: &str = "ann@example.com";
 
 /// Returns a builder for one assigned queue with these keys, and what the consumer will log.
-fn logging(name: &str, keys: &[&'static str]) -> (Script, ConsumerBuilder<ScriptedSource>, Lines) {
+fn logging(name: &str, keys: &[&'static str]) -> (Script, ConsumerBuilder, Lines) {
     let script = Script::new();
     script.store(q(0), watermark(0));
     for key in keys {

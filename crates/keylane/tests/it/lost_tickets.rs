@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use keylane::{Action, Consumer, ConsumerBuilder, Event, Outcome, Ticket, listen};
-use keylane_testkit::script::ScriptedSource;
 use parking_lot::Mutex;
 
 use crate::support::*;
@@ -13,7 +12,7 @@ type Tickets = Arc<Mutex<Vec<Ticket>>>;
 /// Two messages of one key. The first call leaves a ticket, which takes the only permit.
 fn lose_a_ticket(
     rig: &Rig,
-    options: impl FnOnce(ConsumerBuilder<ScriptedSource>) -> ConsumerBuilder<ScriptedSource>,
+    options: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
 ) -> (Consumer, Tickets, Log<(u64, u32)>) {
     rig.produce_all(q(0), ["K"; 2]);
     let (tickets, calls) = (Tickets::default(), Log::default());

@@ -4,12 +4,10 @@ use bytes::Bytes;
 use keylane::source::{DeadLetter, QueueId};
 use keylane::{ConsumerBuilder, Message, OrderlyStatus, Rate, Tenants};
 use keylane_testkit::guarantee::Scope;
-use keylane_testkit::recorder::{Recorded, Recorder};
-use keylane_testkit::script::{Script, ScriptedSource};
+use keylane_testkit::recorder::Recorder;
+use keylane_testkit::script::Script;
 
 use crate::support::*;
-
-type Builder = ConsumerBuilder<Recorded<ScriptedSource>>;
 
 const KINDS: [Kind; 6] =
     [Kind::Each, Kind::PerShard, Kind::Batches, Kind::Tickets, Kind::AsyncEach, Kind::AsyncBatches];
@@ -24,7 +22,7 @@ fn rig_of(queues: &[QueueId]) -> Rig {
     rig
 }
 
-fn newest(rig: &Rig) -> Builder {
+fn newest(rig: &Rig) -> ConsumerBuilder {
     rig.builder().newest_per_key(|message| match message.payload() {
         Some(b"panic") => panics("in the predicate"),
         payload => payload != Some(b"delta"),
@@ -38,7 +36,11 @@ fn until_open(latch: &Latch, step: Step) -> impl Fn(&Delivery) -> Step + use<> {
 
 /// Returns the delivered offsets of one fetch. Each word is a message: `key=payload`, `=payload`
 /// without a key, or a key alone for a tombstone.
-fn delivered(queue: QueueId, words: &str, configure: fn(Builder) -> Builder) -> Vec<u64> {
+fn delivered(
+    queue: QueueId,
+    words: &str,
+    configure: fn(ConsumerBuilder) -> ConsumerBuilder,
+) -> Vec<u64> {
     let rig = rig_of(&[queue]);
     for word in words.split(' ') {
         rig.script.produce_with(queue, |message| {
@@ -100,9 +102,9 @@ fn other_messages_neither_replace_a_state_nor_are_replaced() {
 #[test]
 fn sharing_a_lane_is_not_enough() {
     assert_eq!(delivered(q(0), "a=x b=x b=x =y =y", |it| it.route_by(payload)), [0, 2, 4]);
-    let merged = |it: Builder| it.route_by(payload).order_by(1, |_, _| Some(b"all".into()));
+    let merged = |it: ConsumerBuilder| it.route_by(payload).order_by(1, |_, _| Some(b"all".into()));
     assert_eq!(delivered(q(0), "a=x a=y a=y", merged), [0, 2]);
-    let tenants = |it: Builder| it.tenants(Tenants::by(payload));
+    let tenants = |it: ConsumerBuilder| it.tenants(Tenants::by(payload));
     assert_eq!(delivered(q(0), "a=x a=y a=y a=error a=error", tenants), [0, 2, 3, 4]);
 
     let rig = rig_of(&[q(0), q(1)]);
@@ -117,7 +119,7 @@ fn sharing_a_lane_is_not_enough() {
 
 #[test]
 fn no_state_is_replaced_across_a_barrier() {
-    let barrier = |it: Builder| it.barrier(|message| message.key() == Some(b"all"));
+    let barrier = |it: ConsumerBuilder| it.barrier(|message| message.key() == Some(b"all"));
     assert_eq!(delivered(q(0), "a=1 a=2 all=1 all=2 a=3 a=4", barrier), [1, 2, 3, 5]);
 }
 

@@ -468,7 +468,7 @@ fn in_queue_locked_mode_an_instance_sees_one_queue_whole_and_in_order() {
     let rig = rig(Mode::QueueLocked, 3);
     (0..3).for_each(|index| _ = rig.produce_all(q(index), (0..100).map(|n| n.to_string())));
     let ended = Log::default();
-    let listener = listen::per_shard_orderly({
+    let listener = listen::per_shard({
         let ended = ended.clone();
         move |_| Counts { seen: Vec::new(), ended: ended.clone() }
     });

@@ -117,11 +117,10 @@ impl OrderlyListener for Connected {
 fn a_factory_that_returns_an_error_is_retried() {
     let (rig, calls) = (Rig::with_queues(1), AtomicU32::new(0));
     rig.produce(q(0), "K");
-    let listener =
-        listen::try_per_shard_orderly(move |_| match calls.fetch_add(1, Ordering::Relaxed) {
-            0 => Err("connection refused".into()),
-            _ => Ok(Connected),
-        });
+    let listener = listen::per_shard(move |_| match calls.fetch_add(1, Ordering::Relaxed) {
+        0 => Err("connection refused".into()),
+        _ => Ok(Connected),
+    });
     let consumer = rig.builder().shards(1).start(listener).unwrap();
     rig.wait_for_commit(q(0), 1);
     let event = rig.events.wait_for("it", |it| matches!(it, Event::NoListener { .. }));

@@ -12,8 +12,6 @@ use keylane_testkit::script::Script;
 
 use crate::support::*;
 
-type Builder = ConsumerBuilder<Box<dyn Source>>;
-
 /// A queue with one message per key in `keys`, whose source keeps commit metadata.
 struct Topic {
     script: Script,
@@ -33,7 +31,7 @@ impl Topic {
     }
 
     /// Returns the builder of the next process. An earlier one that still runs has crashed.
-    fn builder(&self) -> Builder {
+    fn builder(&self) -> ConsumerBuilder {
         let source: Box<dyn Source> = match &self.outputs {
             Some(outputs) => Box::new(outputs.on(self.script.restart())),
             None => Box::new(self.script.restart()),
@@ -46,7 +44,7 @@ impl Topic {
     }
 
     /// Starts a consumer for which the `failing` offsets fail. Returns it with its calls' offsets.
-    fn start(&self, builder: Builder, failing: &'static [u64]) -> (Consumer, Log<u64>) {
+    fn start(&self, builder: ConsumerBuilder, failing: &'static [u64]) -> (Consumer, Log<u64>) {
         let calls = Log::default();
         let log = calls.clone();
         let has_outputs = self.outputs.is_some();
@@ -63,14 +61,14 @@ impl Topic {
     }
 
     /// Runs until `finished` messages are finished, and stops.
-    fn run(&self, builder: Builder, failing: &'static [u64], finished: u64) {
+    fn run(&self, builder: ConsumerBuilder, failing: &'static [u64], finished: u64) {
         let (consumer, _) = self.start(builder, failing);
         wait_until_finished(&consumer, finished);
         consumer.stop(PATIENCE).unwrap();
     }
 
     /// Finishes the queue, and returns the offsets of the calls in their order.
-    fn finish(&self, builder: Builder) -> Vec<u64> {
+    fn finish(&self, builder: ConsumerBuilder) -> Vec<u64> {
         let (consumer, calls) = self.start(builder.shards(1).stop_at_end(true), &[]);
         consumer.wait().unwrap();
         calls.all()
@@ -101,7 +99,7 @@ const KEYS: &[&str] = &["ann", "bob", "cy", "ann", "bob", "ann"];
 
 #[test]
 fn a_key_ends_on_its_newest_message_after_route_by_is_corrected_or_removed() {
-    let corrections: [fn(Builder) -> Builder; 3] = [
+    let corrections: [fn(ConsumerBuilder) -> ConsumerBuilder; 3] = [
         |builder| builder.route_by(by_key),
         |builder| builder,
         |builder| builder.route_by(by_key).route_threads(2).fetch_max(1),
@@ -149,7 +147,7 @@ fn the_replay_waits_until_the_broker_has_replaced_the_list() {
 #[test]
 fn unchanged_routing_repeats_nothing() {
     let keys = &["t/bob", "t/ann", "u/bob", "u/cy", "t/ann", "t/bob", "u/cy"];
-    let options: [fn(Builder) -> Builder; 5] = [
+    let options: [fn(ConsumerBuilder) -> ConsumerBuilder; 5] = [
         |builder| builder,
         |builder| builder.route_by(by_key),
         |builder| builder.route_by(by_key).tenants(by_prefix()),
@@ -236,7 +234,7 @@ fn a_message_that_was_skipped_behind_an_uncommitted_one_is_not_repeated() {
 
 #[test]
 fn options_that_only_widen_lanes_keep_the_list() {
-    let merged = |builder: Builder| builder.order_by(1, |_, _| Some(b"all".to_vec()));
+    let merged = |builder: ConsumerBuilder| builder.order_by(1, |_, _| Some(b"all".to_vec()));
     let topic = Topic::new(KEYS);
     topic.run(topic.builder(), &[0], 3);
     assert_eq!(topic.finish(merged(topic.builder())), [0, 3, 5]);

@@ -6,7 +6,7 @@ use keylane::{
     Consumer, ConsumerBuilder, Context, Event, Handled, Listener, Message, Mode, Outcome,
     ProblemKind, QueueId, listen,
 };
-use keylane_testkit::script::{Script, ScriptedSource};
+use keylane_testkit::script::Script;
 
 use crate::support::*;
 
@@ -103,10 +103,11 @@ fn a_hook_that_outlasts_the_revocation_is_reported() {
     consumer.stop(PATIENCE).unwrap();
 }
 
-type Builder = ConsumerBuilder<ScriptedSource>;
-
 /// Starts a consumer whose only call ignores its cancellation, with the default `revoke_timeout`.
-fn start_call(rig: &Rig, options: impl FnOnce(Builder) -> Builder) -> (Consumer, Latch) {
+fn start_call(
+    rig: &Rig,
+    options: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
+) -> (Consumer, Latch) {
     let (latch, builder) = (Latch::new(), Consumer::builder(rig.script.source()).shards(1));
     rig.produce(q(0), "K");
     let call = latch.clone();
@@ -170,7 +171,7 @@ fn the_start_warns_if_a_call_may_outlast_a_revocation() {
         let rig = Rig::with_queues(1);
         let (consumer, latch) = start_call(&rig, |builder| {
             let timeout = revoke_timeout.map(Duration::from_secs).into_iter();
-            timeout.fold(builder.call_timeout(90 * SECOND), Builder::revoke_timeout)
+            timeout.fold(builder.call_timeout(90 * SECOND), ConsumerBuilder::revoke_timeout)
         });
         latch.open();
         consumer.stop(PATIENCE).unwrap();

@@ -4,7 +4,6 @@ use keylane::{
     Abandoned, Consumer, ConsumerBuilder, Context, Error, Event, FailurePolicy, Health, Holding,
     Metrics, Outcome, StopReport, Stopper, Ticket,
 };
-use keylane_testkit::script::ScriptedSource;
 
 use crate::support::{Rig, eventually, q, threads_match};
 
@@ -84,7 +83,7 @@ fn public_types_may_be_sent_shared_and_shown() {
     all::<Abandoned>();
     all::<StopReport>();
     all::<FailurePolicy>();
-    shown::<ConsumerBuilder<ScriptedSource>>();
+    shown::<ConsumerBuilder>();
     shown::<Context<'_>>();
     shown::<Outcome>();
     let rig = Rig::new();

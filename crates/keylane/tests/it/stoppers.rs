@@ -83,14 +83,17 @@ fn a_closure_per_batch_can_stop_its_consumer() {
 #[test]
 fn an_instance_per_shard_can_stop_its_consumer() {
     stops_itself(|handle, said| {
-        listen::per_shard(move |_| Stops { handle: Arc::clone(&handle), said: said.clone() })
+        listen::per_shard::<dyn Listener, _>(move |_| Stops {
+            handle: Arc::clone(&handle),
+            said: said.clone(),
+        })
     });
 }
 
 #[test]
 fn an_instance_for_batches_can_stop_its_consumer() {
     stops_itself(|handle, said| {
-        listen::per_shard_batches(move |_| Stops {
+        listen::per_shard::<dyn BatchListener, _>(move |_| Stops {
             handle: Arc::clone(&handle),
             said: said.clone(),
         })

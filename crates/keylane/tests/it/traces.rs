@@ -222,9 +222,9 @@ async fn handlers_and_instances_of_every_kind_have_spans() {
         listen::async_handler((), async |_, ()| Outcome::Done),
         listen::stateful(|_| Ok(()), |_, ()| Outcome::Done),
         listen::try_orderly(|_, _| Ok(OrderlyStatus::Success)),
-        listen::per_shard_orderly(|_| Instance),
-        listen::try_per_shard(|_| Ok(Instance)),
-        listen::try_per_shard_batches(|_| Ok(Instance)),
-        listen::try_per_shard_orderly(|_| Ok(Instance)),
+        listen::per_shard::<dyn keylane::OrderlyListener, _>(|_| Instance),
+        listen::per_shard::<dyn keylane::Listener, _>(|_| Ok(Instance)),
+        listen::per_shard::<dyn keylane::BatchListener, _>(|_| Ok(Instance)),
+        listen::per_shard::<dyn keylane::OrderlyListener, _>(|_| Ok(Instance)),
     );
 }

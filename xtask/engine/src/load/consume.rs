@@ -134,7 +134,7 @@ impl Consuming<'_> {
         }
     }
 
-    fn configure<S: Source + 'static, M>(&self, builder: ConsumerBuilder<S, M>) -> Ended<Consumer> {
+    fn configure(&self, builder: ConsumerBuilder) -> Ended<Consumer> {
         let plan = self.plan;
         let failure = FailurePolicy::default()
             .backoff(super::BACKOFF_MIN, super::BACKOFF_MAX)

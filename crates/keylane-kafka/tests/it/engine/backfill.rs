@@ -20,11 +20,11 @@ fn member(broker: &Broker, protocol: (&str, &str)) -> KafkaSourceBuilder {
     source.set(LOOKS_SOON.0, LOOKS_SOON.1).set("topic.metadata.refresh.interval.ms", "300")
 }
 
-fn builder(source: KafkaSourceBuilder) -> ConsumerBuilder<KafkaSource> {
+fn builder(source: KafkaSourceBuilder) -> ConsumerBuilder {
     Consumer::builder(source.build().unwrap()).shards(2)
 }
 
-fn done(builder: ConsumerBuilder<KafkaSource>) -> Consumer {
+fn done(builder: ConsumerBuilder) -> Consumer {
     builder.start(listen::each(|_, _| Ok(Outcome::Done))).unwrap()
 }
 

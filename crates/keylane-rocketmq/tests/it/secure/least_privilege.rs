@@ -24,13 +24,13 @@ fn account(real: &Real, actions: &'static str, more: &[(String, &'static str)]) 
     user(real, &format!("reader-{}", real.group), &[&own, more].concat())
 }
 
-fn builder(real: &Real, access: Access) -> ConsumerBuilder<RocketMqSource> {
+fn builder(real: &Real, access: Access) -> ConsumerBuilder {
     let config = Config::new([&real.server], &real.group).subscribe(&real.topic, "*");
     Consumer::builder(RocketMqSource::new(config.access(access)).unwrap())
 }
 
 /// Starts a consumer that dead-letters the payload `bad`.
-fn start(builder: ConsumerBuilder<RocketMqSource>) -> Consumer {
+fn start(builder: ConsumerBuilder) -> Consumer {
     let listener = listen::each(|message: &Message, _| match message.payload() {
         Some(b"bad") => Ok(Outcome::DeadLetter("bad".into())),
         _ => Ok(Outcome::Done),

@@ -8,7 +8,7 @@ use keylane::{
     Effect, Event, FailurePolicy, Message, Mode, Outcome, ProblemKind, Rule, Subject, TenantState,
     listen,
 };
-use keylane_testkit::script::{Script, ScriptedSource};
+use keylane_testkit::script::Script;
 
 use crate::support::{
     Letters, Log, MS, PATIENCE, SECOND, by_prefix, eventually, is_clean, offset, q,
@@ -18,8 +18,6 @@ mod backlog;
 mod lift;
 mod rebalances;
 mod temporary_cause;
-
-type Builder = ConsumerBuilder<ScriptedSource>;
 
 const HOUR: std::time::Duration = std::time::Duration::from_secs(3_600);
 const BURST: u64 = 20;
@@ -57,7 +55,7 @@ impl Topic {
         self.script.append(q(0), (0..count).map(message));
     }
 
-    fn builder(&self, mode: Mode) -> ConsumerBuilder<ScriptedSource, Mode> {
+    fn builder(&self, mode: Mode) -> ConsumerBuilder {
         let events = self.events.clone();
         let builder =
             Consumer::in_mode(mode, self.script.source()).shards(2).commit_interval(5 * MS);
@@ -67,7 +65,7 @@ impl Topic {
     fn start(
         &self,
         via: Via,
-        options: impl FnOnce(Builder) -> Builder,
+        options: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
         outcome: impl Fn(&str) -> Outcome + Clone + Send + Sync + 'static,
     ) -> Consumer {
         let events = self.events.clone();
@@ -267,8 +265,9 @@ fn an_unavailable_service_uses_no_attempt_and_its_delay_ends_when_another_call_s
         let (topic, calls) = (Topic::new(), Log::default());
         topic.send("flaky", 1);
         let seen = calls.clone();
-        let options =
-            |it: Builder| it.failure(FailurePolicy::default().backoff(MS, MS).attempts_max(2));
+        let options = |it: ConsumerBuilder| {
+            it.failure(FailurePolicy::default().backoff(MS, MS).attempts_max(2))
+        };
         let consumer = topic.start(via, options, move |key| {
             seen.push(key.to_owned());
             match seen.count(|it| it == "flaky/0") {
@@ -357,7 +356,7 @@ fn many_rejections_among_successes_block_no_key_and_are_a_problem() {
                 false => Outcome::Done,
             };
         let options =
-            |it: Builder| it.dead_letter_budget(DeadLetterBudget::default()).batch_max(10);
+            |it: ConsumerBuilder| it.dead_letter_budget(DeadLetterBudget::default()).batch_max(10);
         let consumer = topic.start(via, options, outcome);
         topic.await_commit(1_000);
         assert_eq!(consumer.metrics().dead_lettered, 29, "{via:?}");
@@ -393,8 +392,9 @@ fn a_tenant_that_stays_down_is_shown_truthfully_and_reaches_give_up_after() {
         topic.send("gone", keys);
         let failure = FailurePolicy::default().backoff(MS, 20 * MS).give_up_after(2 * SECOND);
         let budget = DeadLetterBudget::default().burst(1_000);
-        let options =
-            |it: Builder| it.tenants(by_prefix()).failure(failure).dead_letter_budget(budget);
+        let options = |it: ConsumerBuilder| {
+            it.tenants(by_prefix()).failure(failure).dead_letter_budget(budget)
+        };
         let consumer = topic.start(Via::Each, options, |key| match key.starts_with("gone") {
             true => Outcome::Retry,
             false => Outcome::Done,

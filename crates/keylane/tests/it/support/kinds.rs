@@ -84,10 +84,10 @@ impl Kind {
     }
 
     /// Starts a consumer whose calls are recorded in `rig`.
-    pub(crate) fn start<M>(
+    pub(crate) fn start(
         self,
         rig: &Rig,
-        builder: ConsumerBuilder<impl Source + 'static, M>,
+        builder: ConsumerBuilder,
         behaviour: impl Fn(&Delivery) -> Step + Send + Sync + 'static,
     ) -> Consumer {
         let (behaviour, own) = (Behaviour(Arc::new(behaviour)), rig.clone());

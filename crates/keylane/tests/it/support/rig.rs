@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use keylane::source::{Message, QueueId, Source};
+use keylane::source::{Message, QueueId};
 use keylane::{
     Batch, BatchHandled, BatchOutcome, Consumer, ConsumerBuilder, Context, FailurePolicy, Handled,
     IntoListener, Mode, OrderlyContext, OrderlyStatus, Outcome, StopReport, Ticket, listen,
@@ -123,22 +123,22 @@ impl Rig {
 
     /// Returns a builder under which a failure policy applies at once, and every listener that takes
     /// batches gets them.
-    pub(crate) fn builder(&self) -> ConsumerBuilder<Recorded<ScriptedSource>> {
+    pub(crate) fn builder(&self) -> ConsumerBuilder {
         Self::exposed(self.default_builder())
     }
 
-    fn exposed<S: Source + 'static, M>(builder: ConsumerBuilder<S, M>) -> ConsumerBuilder<S, M> {
+    fn exposed(builder: ConsumerBuilder) -> ConsumerBuilder {
         builder.circuit_breaker(None).dead_letter_budget(None).batch_max(32)
     }
 
     /// Returns a builder with options that make a test fast, and defaults otherwise.
-    pub(crate) fn default_builder(&self) -> ConsumerBuilder<Recorded<ScriptedSource>> {
+    pub(crate) fn default_builder(&self) -> ConsumerBuilder {
         assert_eq!(self.mode, Mode::KeySharded, "`mode_builder` is for any mode");
         self.quick(Consumer::builder(self.source()))
     }
 
     /// Like `builder`, in the rig's mode and without the options for keys.
-    pub(crate) fn mode_builder(&self) -> ConsumerBuilder<Recorded<ScriptedSource>, Mode> {
+    pub(crate) fn mode_builder(&self) -> ConsumerBuilder {
         Self::exposed(self.quick(Consumer::in_mode(self.mode, self.source())))
     }
 
@@ -146,10 +146,7 @@ impl Rig {
         Recorded::new(self.script.source(), &self.recorder)
     }
 
-    fn quick<S: Source + 'static, M>(
-        &self,
-        builder: ConsumerBuilder<S, M>,
-    ) -> ConsumerBuilder<S, M> {
+    fn quick(&self, builder: ConsumerBuilder) -> ConsumerBuilder {
         builder
             .shards(4)
             .commit_interval(5 * MS)

@@ -4,11 +4,8 @@ use std::collections::HashMap;
 
 use keylane::source::Committed;
 use keylane::{Bytes, ConsumerBuilder, Effect, Rate, Rule, Subject};
-use keylane_testkit::script::ScriptedSource;
 
 use super::*;
-
-type Builder = ConsumerBuilder<ScriptedSource>;
 
 const MESSAGES: u64 = 8_000;
 
@@ -46,7 +43,10 @@ fn run_with_outage(
 }
 
 /// Finishes the topic, and returns the deliveries.
-fn finish(script: &Script, options: impl FnOnce(Builder) -> Builder) -> Log<(u64, Bytes)> {
+fn finish(
+    script: &Script,
+    options: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder,
+) -> Log<(u64, Bytes)> {
     let (builder, calls) = (Consumer::builder(script.restart()).stop_at_end(true), Log::default());
     script.assign(q(0));
     let seen = calls.clone();
@@ -59,7 +59,7 @@ fn finish(script: &Script, options: impl FnOnce(Builder) -> Builder) -> Log<(u64
 }
 
 /// Returns how many odd offsets are redelivered.
-fn repeats(script: &Script, options: impl FnOnce(Builder) -> Builder) -> u64 {
+fn repeats(script: &Script, options: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder) -> u64 {
     let calls = finish(script, options);
     assert_eq!(calls.count(|it| it.0 % 2 == 0) as u64, MESSAGES / 2, "a message was lost");
     calls.count(|it| it.0 % 2 == 1) as u64
@@ -86,7 +86,10 @@ fn a_stop_with_a_tenant_down_announces_no_redelivery() {
 }
 
 /// The tenant has recovered. This owner finishes 1,000 of its messages, and reads 100 more.
-fn recover_partly(script: &Script, options: fn(Builder) -> Builder) -> (Consumer, Events) {
+fn recover_partly(
+    script: &Script,
+    options: fn(ConsumerBuilder) -> ConsumerBuilder,
+) -> (Consumer, Events) {
     let builder = Consumer::builder(script.restart()).in_flight_max(100).tenants(by_prefix());
     script.assign(q(0));
     let listener = listen::handler(|message| match message.offset().get() {
@@ -174,7 +177,7 @@ fn a_pause_before_the_new_owner_has_caught_up_repeats_no_message_of_the_other_te
 #[ignore = "long: cargo xtask ci --only scenarios"]
 fn another_function_or_none_voids_the_metadata() {
     let renamed = || Tenants::by(|_| Ok(Some("all".into())));
-    let options: [&dyn Fn(Builder) -> Builder; 4] = [
+    let options: [&dyn Fn(ConsumerBuilder) -> ConsumerBuilder; 4] = [
         &|it| it,
         &|it| it.tenants(by_prefix().version(2)),
         &|it| it.tenants(renamed().version(1)),

@@ -84,7 +84,7 @@ fn a_later_decodable_message_gives_up_none_that_is_decodable_too() {
 #[test]
 fn the_wait_neither_kills_the_key_nor_counts_towards_give_up_after() {
     const GIVE_UP_AFTER: std::time::Duration = SECOND;
-    let limits: [fn(Builder) -> Builder; 2] = [
+    let limits: [fn(ConsumerBuilder) -> ConsumerBuilder; 2] = [
         |builder| {
             builder
                 .failure(FailurePolicy::default().backoff(MS, MS).attempts_max(5))
