@@ -1,24 +1,9 @@
-//! Measures how one tenant's flood, slowness or outage affects other tenants, and the overhead of
-//! the `tenants` option.
+//! Measures how one tenant's flood, slowness or outage affects other tenants.
 //!
-//! Each row runs with and without `tenants`, on 16 threads. A key is `tenant/number`. In-memory
-//! sources store commit metadata as Kafka does. Arguments select rows by name.
-//!
-//! With `--features kafka` and `KEYLANE_KAFKA=host:port`, `flood`, `slow`, `outage` and `letters`
-//! also run on that broker, in new topics. With `KEYLANE_ROCKETMQ=host:port`, `letters` also runs there.
+//! Each row runs with and without `tenants`, on 16 threads. A key is `tenant/number`. The in-memory
+//! source stores commit metadata as Kafka does. Arguments select rows by name.
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
-#[path = "tenants/backlog.rs"]
-mod backlog;
-#[path = "tenants/batches.rs"]
-mod batches;
-#[path = "tenants/cost.rs"]
-mod cost;
-#[cfg(feature = "kafka")]
-#[path = "tenants/kafka.rs"]
-mod kafka;
-#[path = "tenants/letters.rs"]
-mod letters;
 #[path = "tenants/open_loop.rs"]
 mod open_loop;
 mod runner;
@@ -39,27 +24,15 @@ const SECOND: Duration = Duration::from_secs(1);
 /// A smoke test divides counts and durations by this.
 const SMOKE: u32 = 500;
 
-const ROWS: [(&str, fn()); 14] = [
+const ROWS: [(&str, fn()); 5] = [
     ("flood", open_loop::flood),
     ("slow", open_loop::slow),
     ("mixed", open_loop::mixed),
     ("outage", open_loop::outage),
     ("blocked", open_loop::blocked),
-    ("down", backlog::down),
-    ("wide", backlog::wide),
-    ("stuck", backlog::stuck),
-    ("large", backlog::large),
-    ("lone", cost::lone),
-    ("batches", batches::run),
-    ("weights", cost::weights),
-    ("million", cost::million),
-    ("letters", letters::run),
 ];
 
 fn main() {
-    if cost::run_as_child() {
-        return;
-    }
     for (name, row) in ROWS.into_iter().filter(|row| is_selected(row.0, ROWS.map(|it| it.0))) {
         let started = Instant::now();
         print!("{name}: ");
@@ -78,7 +51,7 @@ fn seconds(count: u32) -> Duration {
 }
 
 fn builder(source: impl Source + 'static) -> ConsumerBuilder {
-    Consumer::builder(Box::new(source) as Box<dyn Source>).shards(THREADS)
+    Consumer::builder(source).shards(THREADS)
 }
 
 /// The tenant is the key up to its first slash.

@@ -34,7 +34,7 @@ use std::time::{Duration, Instant};
 
 use benches::{cpu_time, interleave};
 use keylane::{Consumer, ConsumerBuilder, Mode};
-use keylane_log::{Log, LogSource, Record};
+use keylane_log::{Log, Record};
 use runner::{MS, has_argument, is_selected, measured_or};
 use variant::Extra;
 use workload::Workload;

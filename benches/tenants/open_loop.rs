@@ -17,8 +17,8 @@ use keylane_testkit::tap::Tap;
 
 use crate::runner::{MS, nanos, percentiles};
 use crate::{
-    Builder, Contender, Metadata, QUEUES, SECOND, WITHOUT_AND_WITH, builder, by_prefix, directory,
-    scaled, seconds,
+    Contender, Metadata, QUEUES, SECOND, WITHOUT_AND_WITH, builder, by_prefix, directory, scaled,
+    seconds,
 };
 
 const PATIENCE: Duration = Duration::from_secs(300);
@@ -29,55 +29,49 @@ struct Scenario {
     /// Whether the run waits for all messages. Otherwise it waits only for the quiet tenants'
     /// messages.
     finishes_all: bool,
-    runs_on_kafka: bool,
 }
 
 pub(crate) fn flood() {
     println!("200,000 messages over 20,000 keys at once, beside 500 msg/s; 4 ms calls; spill");
     let arrivals = sorted(quiet().chain(flooding()));
-    Scenario { arrivals, call: 4 * MS, finishes_all: true, runs_on_kafka: true }
-        .compare(&WITHOUT_AND_WITH);
+    Scenario { arrivals, call: 4 * MS, finishes_all: true }.compare(&WITHOUT_AND_WITH);
 }
 
 pub(crate) fn slow() {
     println!("10 msg/s whose calls take 5 s, beside 500 msg/s with 4 ms calls");
     let arrivals = sorted(quiet().chain(slow_calls()));
-    Scenario { arrivals, call: 4 * MS, finishes_all: false, runs_on_kafka: true }
-        .compare(&WITHOUT_AND_WITH);
+    Scenario { arrivals, call: 4 * MS, finishes_all: false }.compare(&WITHOUT_AND_WITH);
 }
 
 pub(crate) fn mixed() {
     println!("the flood and the slow tenant together, beside 500 msg/s with 4 ms calls");
     let arrivals = sorted(quiet().chain(flooding()).chain(slow_calls()));
-    Scenario { arrivals, call: 4 * MS, finishes_all: false, runs_on_kafka: false }
-        .compare(&WITHOUT_AND_WITH);
+    Scenario { arrivals, call: 4 * MS, finishes_all: false }.compare(&WITHOUT_AND_WITH);
 }
 
 pub(crate) fn outage() {
-    fn counted(builder: Builder) -> Builder {
+    fn counted(builder: keylane::ConsumerBuilder) -> keylane::ConsumerBuilder {
         let builder = builder.failure(FailurePolicy::default().attempts_max(5));
         builder.circuit_breaker(CircuitBreaker::default())
     }
     println!("30 % of 200,000 keys are down for 30 s; 1,000 msg/s; attempts_max(5), breaker");
-    Scenario { arrivals: partly_down(1_000), call: MS, finishes_all: true, runs_on_kafka: true }
-        .compare(&[
-            ("without tenants", counted),
-            ("with a budget", |it| counted(it).dead_letter_budget(DeadLetterBudget::default())),
-            ("with tenants", |it| counted(it).tenants(by_prefix())),
-        ]);
+    Scenario { arrivals: partly_down(1_000), call: MS, finishes_all: true }.compare(&[
+        ("without tenants", counted),
+        ("with a budget", |it| counted(it).dead_letter_budget(DeadLetterBudget::default())),
+        ("with tenants", |it| counted(it).tenants(by_prefix())),
+    ]);
 }
 
 pub(crate) fn blocked() {
-    fn timed(builder: Builder) -> Builder {
+    fn timed(builder: keylane::ConsumerBuilder) -> keylane::ConsumerBuilder {
         let builder = builder.failure(FailurePolicy::default().give_up_after(600 * SECOND));
         builder.circuit_breaker(CircuitBreaker::default())
     }
     println!("30 % of 200,000 keys are down for 30 s; 2,000 msg/s; give_up_after(600 s), breaker");
-    Scenario { arrivals: partly_down(2_000), call: MS, finishes_all: false, runs_on_kafka: false }
-        .compare(&[
-            ("without tenants", timed),
-            ("with tenants", |it| timed(it).tenants(by_prefix())),
-        ]);
+    Scenario { arrivals: partly_down(2_000), call: MS, finishes_all: false }.compare(&[
+        ("without tenants", timed),
+        ("with tenants", |it| timed(it).tenants(by_prefix())),
+    ]);
 }
 
 fn arrival(at: Duration, tenant: &str, key: u32) -> Arrival {
@@ -147,30 +141,9 @@ impl Scenario {
             self.start(contender.1(builder(Metadata::default().on(source))), began)
         };
         self.report("memory", contenders, &contenders.iter().map(start).collect::<Vec<_>>());
-        if self.runs_on_kafka {
-            #[cfg(feature = "kafka")]
-            self.compare_on_kafka(contenders);
-        }
     }
 
-    /// Runs the comparison on Kafka. All consumers read the same topic, each in its own group.
-    #[cfg(feature = "kafka")]
-    fn compare_on_kafka(&self, contenders: &[Contender]) {
-        let Some(topic) = crate::kafka::Topic::create(QUEUES) else { return };
-        let began = Arc::<OnceLock<Instant>>::default();
-        let start = |it: &Contender| self.start(it.1(builder(topic.source())), Arc::clone(&began));
-        let runs: Vec<_> = contenders.iter().map(start).collect();
-        crate::runner::wait_until(|| runs.iter().all(|run| run.consumer.health().ready));
-        thread::sleep(2 * SECOND); // The consumers connect to the partitions' leader.
-        thread::scope(|scope| {
-            let began = *began.get_or_init(Instant::now);
-            let topic = &topic;
-            scope.spawn(move || topic.produce(&self.arrivals, began));
-            self.report("Kafka", contenders, &runs);
-        });
-    }
-
-    fn start(&self, builder: Builder, began: Arc<OnceLock<Instant>>) -> Run {
+    fn start(&self, builder: keylane::ConsumerBuilder, began: Arc<OnceLock<Instant>>) -> Run {
         let due: Vec<_> = self.arrivals.iter().map(|arrival| arrival.at).collect();
         let (seen, call) = (Arc::<Mutex<Seen>>::default(), self.call);
         let (record, clock) = (Arc::clone(&seen), Arc::clone(&began));

@@ -9,7 +9,6 @@ use keylane::{
     BatchOutcome, CircuitBreaker, Consumer, ConsumerBuilder, Message, Outcome, Rate, Tenants,
     listen,
 };
-use keylane_log::LogSource;
 
 use crate::KEYS;
 use crate::runner::has_argument;

@@ -29,8 +29,6 @@ pub(crate) enum Task {
     Load(Passed),
     /// Compares per-key, per-partition and no ordering, and writes a report with charts
     Compare(Passed),
-    /// Checks, repairs or upgrades an embedded log that no process has open
-    Log(Passed),
     Brokers(BrokersFlags),
     /// Lints the repository: links in the docs, line and file lengths, uses of threads and clocks
     #[command(after_help = EXIT_STATUS)]
@@ -41,7 +39,6 @@ pub(crate) enum Task {
     Ci(CiFlags),
     Search(SearchFlags),
     Sim(SimFlags),
-    #[command(alias = "bugs")]
     Faults(FaultsFlags),
     /// Repeatedly kills a process that produces and consumes, and checks that nothing was lost
     Crash(Passed),

@@ -32,11 +32,11 @@ fn main() -> ExitCode {
 }
 
 fn run(task: Task) -> outcome::Ended {
-    if !matches!(task, Task::Load(_) | Task::Compare(_) | Task::Log(_) | Task::Site | Task::Tidy) {
+    if !matches!(task, Task::Load(_) | Task::Compare(_) | Task::Site | Task::Tidy) {
         xtask::system::require_unix("this task")?;
     }
     match task {
-        Task::Load(_) | Task::Compare(_) | Task::Log(_) | Task::Crash(_) | Task::Peers(_) => {
+        Task::Load(_) | Task::Compare(_) | Task::Crash(_) | Task::Peers(_) => {
             Err(engine::take_over(""))
         }
         Task::Brokers(flags) => broker_task::run(&flags),

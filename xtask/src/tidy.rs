@@ -11,7 +11,6 @@ use std::process::Command;
 use crate::folders::root;
 use crate::outcome::{Ended, Failure, say};
 
-mod cited;
 mod links;
 mod readme;
 mod rules;
@@ -55,7 +54,6 @@ pub(crate) fn run() -> Ended {
     }
     let tested = fs::read_to_string(root().join(links::TESTED)).unwrap_or_default();
     findings.extend(links::check(&pages, &tested, &|path| root().join(path).exists()));
-    findings.extend(cited::check(&pages));
     findings.iter().for_each(|finding| say(&finding.to_string()));
     match findings.len() {
         0 => {

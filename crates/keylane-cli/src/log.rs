@@ -67,10 +67,10 @@ impl Action {
     }
 
     /// Fails if a check found damage, and names the repair command of `program`.
-    pub fn verdict(&self, report: &Report, program: &str) -> crate::Result {
+    pub fn verdict(&self, report: &Report) -> crate::Result {
         match self {
             Self::Check { folder } if !report.is_clean() => Err(Failure::Check(format!(
-                "the log is damaged; `{program} log repair {}` recovers what is intact",
+                "the log is damaged; `keylane log repair {}` recovers what is intact",
                 folder.display()
             ))),
             _ => Ok(()),

@@ -1,7 +1,5 @@
 //! The configuration of a group member, and its validation.
 
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use crate::client::{Client, parse_name_servers};
@@ -62,9 +60,6 @@ pub(crate) struct StateTopic {
     pub(crate) name: String,
     /// Whether a service shares the topic. See [`crate::service::share_state_topic`].
     pub(crate) is_of_service: bool,
-    /// Whether a commit may store an offset that is one below the watermark. See
-    /// [`crate::service::hold_back_while`].
-    pub(crate) holds_back: Arc<AtomicBool>,
 }
 
 impl Config {
@@ -216,9 +211,7 @@ impl Config {
     /// The member appends `@state-` and a hash to its [client id](Self::client_id).
     #[must_use]
     pub fn state_topic(mut self, topic: impl Into<String>) -> Self {
-        let holds_back = Arc::new(AtomicBool::new(true));
-        self.state_topic =
-            Some(StateTopic { name: topic.into(), is_of_service: false, holds_back });
+        self.state_topic = Some(StateTopic { name: topic.into(), is_of_service: false });
         self
     }
 

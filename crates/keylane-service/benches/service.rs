@@ -5,11 +5,7 @@
 //! one. With `--features kafka` and `KEYLANE_KAFKA` they read from that broker. The last rows run
 //! on half a core, and need `taskset`. `readme once` makes single runs.
 //!
-//! `batches`: the mean batch of `run_batches` behind a pool of eight connections.
-//!
 //! `routes`: two routes beside one handler for the same two topics, with calls of 1 ms.
-//!
-//! `state`: what a state topic costs on `KEYLANE_KAFKA` or `KEYLANE_ROCKETMQ`, with that feature.
 //!
 //! `routing`: throughput with `key_field`, as a share of that with the message's key. The field
 //! comes first in 1 kB. One handler decodes the JSON; the other does nothing, which is the worst
@@ -22,16 +18,12 @@
 //! noise.
 #![expect(clippy::print_stdout, reason = "a benchmark prints its figures")]
 
-#[path = "service/batches.rs"]
-mod batches;
 #[path = "service/hooks.rs"]
 mod hooks;
 #[path = "service/readme.rs"]
 mod readme;
 #[path = "service/routes.rs"]
 mod routes;
-#[path = "service/state.rs"]
-mod state;
 
 use std::hint::black_box;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -84,14 +76,8 @@ fn main() {
         let rounds = if arguments.iter().any(|it| it == "once") { 1 } else { size(5, 1) };
         readme::compare(size(1_000_000, 1_000).into(), rounds);
     }
-    if runs("batches") {
-        batches::compare(&runtime, second);
-    }
     if runs("routes") {
         routes::compare(&runtime, size(300_000, 200), size(9, 1));
-    }
-    if runs("state") && is_real {
-        state::measure(&runtime);
     }
     if runs("routing") {
         routing(&runtime, size(400_000, 800), size(7, 1));

@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
 use keylane::source::{Source, TopicClient};
@@ -133,10 +132,6 @@ pub(crate) struct Handover {
     /// if that is enabled.
     pub(crate) off: Option<&'static str>,
     pub(crate) max_age: Option<Duration>,
-    /// Whether the source may commit an offset one below the watermark, which lets it detect
-    /// commits by other clients. This is set only while every member runs a release that
-    /// understands such offsets.
-    pub(crate) holds_back: Arc<AtomicBool>,
 }
 
 impl Subscription {

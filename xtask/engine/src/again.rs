@@ -12,7 +12,6 @@ pub(crate) fn with(feature: &str) -> Failure {
         ("kafka-tls", cfg!(feature = "kafka-tls")),
         ("rocketmq", cfg!(feature = "rocketmq")),
         ("service", cfg!(feature = "service")),
-        ("upgrade", cfg!(feature = "upgrade")),
         ("watch", cfg!(feature = "watch")),
     ];
     let known = known.iter().filter(|(_, is_here)| *is_here).map(|(name, _)| *name);

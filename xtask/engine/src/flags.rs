@@ -11,7 +11,6 @@ pub(crate) use load::{Break, LoadFlags, Mode, SourceKind};
 pub(crate) use value::work_duration;
 
 use crate::crash::{CrashFlags, WorkerFlags};
-use crate::log::LogFlags;
 use crate::outcome::EXIT_STATUS;
 use crate::peers::{MemberFlags, PeersFlags};
 
@@ -27,7 +26,6 @@ pub(crate) struct Tasks {
 pub(crate) enum Task {
     Load(Box<LoadFlags>),
     Compare(CompareFlags),
-    Log(LogFlags),
     Crash(CrashFlags),
     #[command(hide = true)]
     CrashWorker(WorkerFlags),

@@ -5,7 +5,6 @@
 // Common tasks.
 mod compare;
 mod load;
-mod log;
 
 // Specialized tasks.
 mod crash;
@@ -31,7 +30,6 @@ fn main() -> ExitCode {
     outcome::run(|| match xtask::help::parse::<Tasks>().task {
         Task::Load(flags) => load::run(&flags),
         Task::Compare(flags) => compare::run(&flags),
-        Task::Log(flags) => log::run(&flags),
         Task::Crash(flags) => crash::run(&flags),
         Task::CrashWorker(flags) => crash::work(&flags),
         Task::Peers(flags) => peers::run(&flags),

@@ -3,7 +3,6 @@
 mod acls;
 mod faults;
 mod kfake;
-mod released;
 pub(crate) mod stages;
 
 use std::fs;
@@ -81,13 +80,6 @@ fn test_at(running: &Running, depth: Depth) -> Ended {
     // cores.
     let mut tests = tests("keylane-kafka", running)?;
     tests.args(SHARED).env(nextest::THREADS, "4").env("KEYLANE_KAFKA_JARS", Place::kafka_jars());
-    for (variable, commit, source) in released::MEMBERS {
-        if depth >= Depth::Deep
-            && let Some(member) = released::build_member(commit, source)?
-        {
-            tests.env(variable, member);
-        }
-    }
     pass_kills(tests, depth, MEMBER_KILLS)?;
     let mut cli = super::tests("keylane-cli", running)?;
     cli.args(COMMANDS);

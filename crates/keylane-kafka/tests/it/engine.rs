@@ -57,7 +57,6 @@ mod sending;
 mod switch;
 mod topic_ids;
 mod topics;
-mod upgrade;
 mod volume;
 
 /// The timeout of a run.

@@ -156,7 +156,6 @@ pub(super) struct Handover {
     deferred: Vec<Action>,
     /// The queues whose committed offset the engine waits for.
     awaited: HashSet<QueueId>,
-    holds_back: Arc<AtomicBool>,
     /// Consecutive failures of the state topic as a whole.
     outage: Outage,
     /// When the current [`problem`](Self::problem) was last logged.
@@ -189,16 +188,14 @@ impl Handover {
         writer: Writer,
     ) -> Result<Self, SourceError> {
         let key_rule = KeyRule::new(config.keys.clone(), topic.is_of_service);
-        let holds_back = Arc::clone(&topic.holds_back);
-        let keeper =
-            Keeper::new(random(), holds_back.load(Ordering::Relaxed)).with_key_rule(key_rule);
+        let keeper = Keeper::new(random()).with_key_rule(key_rule);
         let keeper = Mutex::new(keeper.with_streams(Streams::new(config)));
         let (is_unlocked, failed) = Default::default();
         let shared = Arc::new(Shared { keeper, waker, writer, is_unlocked, failed });
         let context = Context::new(Arc::clone(&shared), holds, witnesses, requests, config, topic);
         let workers = Pool::start(context, config.subscriptions[0].0.clone())?;
         let (polled, deferred, awaited, outage) = Default::default();
-        Ok(Self { shared, workers, polled, deferred, awaited, holds_back, outage, warned_at: None })
+        Ok(Self { shared, workers, polled, deferred, awaited, outage, warned_at: None })
     }
 
     /// Returns whether the metadata of a commit would be stored now.
@@ -256,7 +253,6 @@ impl Handover {
         self.watch_outage(source);
         let is_failing = self.outage.lasting().is_some() || self.shared.writer.problem().is_some();
         let mut keeper = self.shared.keeper.lock();
-        keeper.set_holds_back(self.holds_back.load(Ordering::Relaxed));
         // If a member without the state topic was listed, record that now instead of waiting for a
         // worker's next check. The engine needs to know whether metadata is stored as soon as a
         // queue is revoked, because that decides how it drains the queue.

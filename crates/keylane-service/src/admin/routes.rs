@@ -38,12 +38,9 @@ pub(super) fn router(has_group: bool) -> Router<Arc<Node>> {
         .route("/metrics", view(|node| node.consumer.metrics()))
         .route("/blocked", get(blocked));
     for route in Command::STORED.into_iter().chain(Command::POSTED) {
-        // A malformed body gets the status 400 or 422, depending on the route. Clients of earlier
-        // releases may rely on these codes, so they must not change.
-        let malformed = if has_group && Command::STORED.contains(&route) { 400 } else { 422 };
         let handle = move |State(node): Handle, client: Client, body: Body<Value>| {
             blocking(node, move |node| {
-                let command = Command::parse(route, body?.0, malformed)?;
+                let command = Command::parse(route, body?.0)?;
                 execute(Target::Member(node), &command, &client).map(respond)
             })
         };

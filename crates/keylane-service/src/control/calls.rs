@@ -18,7 +18,7 @@ const REPLY_BYTES_MAX: usize = record::BYTES_MAX - (4 << 10);
 /// Executes a request, or forwards it to the member that it is addressed to.
 pub(crate) fn call(node: &Node, request: Request, sender: &dyn Display) -> Result<Reply, Refusal> {
     let Request { member, route, body } = request;
-    let (link, command) = (group::of(node).link(), Command::parse(&route, body, 400)?);
+    let (link, command) = (group::of(node).link(), Command::parse(&route, body)?);
     if member == link.id() {
         return execute(Target::Member(node), &command, sender);
     }

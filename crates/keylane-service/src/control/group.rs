@@ -86,8 +86,6 @@ impl Group {
         let mut enforced = self.enforced.lock();
         let wanted = {
             let view = self.link().view();
-            let holds_back = !view.roster.has_member_before_0_1_8(now_ms());
-            self.membership.settings.holds_back.store(holds_back, Ordering::Relaxed);
             let entries = view.entries.in_force(now_ms());
             let version = Some((view.entries.changes(), entries.len()));
             if std::mem::replace(&mut enforced.version, version) == version {

@@ -129,19 +129,19 @@ impl Command {
     pub(crate) const POSTED: [&str; 7] =
         ["release", "acknowledge", "lift-budget", "unblock", "seek", "rules/check", "unowned"];
 
-    /// Parses a command from its route and body. `malformed` is the HTTP status for a body of the
-    /// wrong shape.
-    pub fn parse(route: &str, mut body: Value, malformed: u16) -> Result<Self, Refusal> {
+    /// Parses a command from its route and body.
+    pub fn parse(route: &str, mut body: Value) -> Result<Self, Refusal> {
         let note = Self::STORED.contains(&route).then(|| Note::take(&mut body));
         let note = note.transpose().map_err(Refusal::invalid)?.unwrap_or_default();
-        let malformed = |error| Refusal::new(malformed, "invalid", error);
         let command = match route {
             "rules/add" => from_value(body).map(|rule| Self::AddRule(rule, note)),
             "rules/remove" => from_value(body).map(|Id { id }| Self::RemoveRule(id, note)),
             "limit" => LimitChange::parse(body).map(|limit| Self::Limit(limit, note)),
             "pause" => from_value(body).map(|Scope { queue }| Self::Pause(queue, note)),
             "resume" => from_value(body).map(|Scope { queue }| Self::Resume(queue, note)),
-            "release" => Ok(Self::Release(from_value::<Held>(body).map_err(malformed)?.tenant()?)),
+            "release" => {
+                Ok(Self::Release(from_value::<Held>(body).map_err(Refusal::invalid)?.tenant()?))
+            }
             "acknowledge" => from_value(body).map(|Nothing {}| Self::Acknowledge),
             "lift-budget" => from_value(body).map(|Nothing {}| Self::LiftBudget),
             "unblock" => from_value(body).map(Self::Unblock),
@@ -151,7 +151,7 @@ impl Command {
             "unowned" => from_value(body).map(|Owned { owned }| Self::Unowned(owned)),
             _ => return Err(Refusal::invalid(format!("{route:?} is not a command"))),
         };
-        command.map_err(malformed)
+        command.map_err(Refusal::invalid)
     }
 
     /// Returns the route and the body.

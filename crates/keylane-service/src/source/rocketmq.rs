@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use keylane::rocketmq::service::{hold_back_while, share_state_topic, write_state_topic};
+use keylane::rocketmq::service::{share_state_topic, write_state_topic};
 use keylane::rocketmq::{
     Access, Client, Config, KeyFrom, RocketMqDeadLetters, RocketMqSource, RocketMqTopics,
 };
@@ -64,8 +64,7 @@ impl RocketMq {
             config = config.topic_key(topic, key.clone());
         }
         if let (Some(topic), None) = (&subscription.state_topic, subscription.handover.off) {
-            let holds_back = Arc::clone(&subscription.handover.holds_back);
-            config = hold_back_while(share_state_topic(config, topic), holds_back);
+            config = share_state_topic(config, topic);
         }
         let config =
             subscription.handover.max_age.into_iter().fold(config, Config::handover_max_age);

@@ -21,25 +21,17 @@ const REPORT_PER_MEMBER: Duration = Duration::from_millis(200);
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Cadence {
     members: u32,
-    /// Whether a live member runs an earlier release, which expects a pulse (heartbeat) every
-    /// second and would consider slower members dead.
-    has_earlier_release: bool,
 }
 
 impl Cadence {
     pub(crate) fn of(roster: &Roster, now_ms: i64) -> Self {
         let live =
-            || roster.members().map(|it| it.1).filter(|it| it.was_seen_since(now_ms - SILENT_MS));
-        Self {
-            members: u32::try_from(live().count().max(1)).unwrap_or(u32::MAX),
-            has_earlier_release: live().any(|member| member.pulse.next_ms.is_none()),
-        }
+            roster.members().map(|it| it.1).filter(|it| it.was_seen_since(now_ms - SILENT_MS));
+        Self { members: u32::try_from(live.count().max(1)).unwrap_or(u32::MAX) }
     }
 
     pub(crate) fn pulse_interval(self) -> Duration {
-        let seconds =
-            if self.has_earlier_release { 1 } else { self.members.div_ceil(PULSES_PER_SECOND) };
-        Duration::from_secs(seconds.into())
+        Duration::from_secs(self.members.div_ceil(PULSES_PER_SECOND).into())
     }
 
     /// Returns the size in bytes to which a report is shortened.
@@ -92,12 +84,9 @@ mod tests {
     }
 
     #[test]
-    fn pulses_become_rarer_only_if_every_member_allows_for_that() {
-        let seconds =
-            |next_ms, now_ms| Cadence::of(&roster(500, next_ms), now_ms).pulse_interval().as_secs();
-        assert_eq!(
-            [seconds(None, 0), seconds(Some(10_000), 25_000), seconds(Some(10_000), 30_000)],
-            [1, 10, 1]
-        );
+    fn pulses_become_rarer_while_many_members_are_alive() {
+        let roster = roster(500, Some(10_000));
+        let seconds = |now_ms| Cadence::of(&roster, now_ms).pulse_interval().as_secs();
+        assert_eq!([25_000, 30_000].map(seconds), [10, 1]);
     }
 }

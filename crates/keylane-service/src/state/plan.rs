@@ -1,7 +1,6 @@
 //! Reads the settings of the state topic, and connects a starting service to it.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use keylane::source::Source;
@@ -25,9 +24,6 @@ pub(crate) struct StateSettings {
     /// How long a starting member waits for the topic, or `None` to wait indefinitely.
     pub(crate) wait_max: Option<Duration>,
     pub(crate) limits: GroupLimits,
-    /// Whether the source may commit an offset one below the watermark, to detect commits by other
-    /// clients. The flag is shared with the [`Handover`].
-    pub(crate) holds_back: Arc<AtomicBool>,
 }
 
 impl StateSettings {
@@ -55,10 +51,9 @@ impl StateSettings {
         // members can read a queue at once, and neither member's list of finished messages would be
         // correct.
         let off = ["handover_max_age", "queue_locks"].into_iter().find(|it| settings.is_off(it));
-        let (max_age, holds_back) = (max_age.map(|time| time.0), Arc::default());
-        subscription.handover = Handover { off, max_age, holds_back: Arc::clone(&holds_back) };
+        subscription.handover = Handover { off, max_age: max_age.map(|time| time.0) };
         let (wait_max, limits) = (wait_max.map(|time| time.0), GroupLimits { total, tenant });
-        Ok(Some(Self { topic, wait_max, limits, holds_back }))
+        Ok(Some(Self { topic, wait_max, limits }))
     }
 }
 

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::record::{Pulse, Report};
@@ -21,7 +20,6 @@ pub(crate) struct Member {
     /// When the member's latest pulse (heartbeat) arrived, by this process's clock.
     pub(crate) seen_ms: i64,
     pub(crate) report: Option<(Arc<RawValue>, Place)>,
-    is_before_0_1_8: bool,
 }
 
 impl Member {
@@ -47,17 +45,7 @@ impl Roster {
 
     pub(crate) fn report(&mut self, report: Report, place: Place) {
         let member = self.0.entry(report.member).or_default();
-        if member.report.is_none() {
-            let status: Value = serde_json::from_str(report.status.get()).unwrap_or_default();
-            // All releases before 0.1.7 report their version as 0.1.0.
-            let version = status["member"]["version"].as_str();
-            member.is_before_0_1_8 = matches!(version, None | Some("0.1.0" | "0.1.7"));
-        }
         member.report = Some((report.status.into(), place));
-    }
-
-    pub(crate) fn has_member_before_0_1_8(&self, now_ms: i64) -> bool {
-        self.0.values().any(|it| it.is_before_0_1_8 && it.was_seen_since(now_ms - SILENT_MS))
     }
 
     pub(crate) fn members(&self) -> impl Iterator<Item = (&String, &Member)> {
@@ -78,23 +66,5 @@ impl Roster {
         for (_, id) in former.iter().rev().skip(FORMER_MAX) {
             self.0.remove(id);
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_member_of_0_1_7_counts_until_it_is_silent() {
-        let mut roster = Roster::default();
-        for (version, expected) in [("0.1.8", false), ("0.1.10", false), ("0.1.7", true)] {
-            let status = format!(r#"{{"member":{{"version":"{version}"}}}}"#);
-            let (member, status) = (version.to_owned(), RawValue::from_string(status).unwrap());
-            roster.pulse(Pulse { member: member.clone(), ..Pulse::default() }, 1);
-            roster.report(Report { member, status, partition: String::new() }, Place::default());
-            assert_eq!(roster.has_member_before_0_1_8(1), expected, "{version}");
-        }
-        assert!(!roster.has_member_before_0_1_8(2 + SILENT_MS));
     }
 }

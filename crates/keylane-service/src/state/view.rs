@@ -12,7 +12,7 @@ use super::roster::{Roster, SILENT_MS};
 /// starting member must read.
 const SNAPSHOT_EVERY: (u64, u64, i64) = (2_000, 4 << 20, 10 * 60_000);
 /// The maximum distance, in records and bytes, by which a reader may have to start before a
-/// snapshot in order to find the latest reports and queue records.
+/// snapshot in order to find the latest reports.
 const REACH: Place = Place { offset: 20_000, bytes: 32 << 20 };
 
 /// A position in the topic.
@@ -45,9 +45,6 @@ pub(crate) struct View {
     pub(crate) entries: Entries,
     pub(crate) roster: Roster,
     pub(crate) history: History,
-    /// The position of the latest commit metadata record of each queue. Releases up to 0.1.7 find
-    /// such a record only if the snapshot's `from` offset is at or before it.
-    queues: BTreeMap<String, Place>,
     pub(crate) ignored: BTreeMap<Ignored, u64>,
     /// Some of the other groups whose members have written to the topic.
     pub(crate) other_groups: BTreeSet<String>,
@@ -102,7 +99,6 @@ impl View {
                     .for_each(|it| self.entries.merge(it.received(now_ms, false)));
                 self.entries.prune(now_ms);
                 self.roster.prune(now_ms);
-                self.queues.retain(|_, place| self.end.reaches(*place));
             }
             Ok(Record::Pulse(pulse)) => {
                 if offset >= self.history_through {
@@ -112,9 +108,13 @@ impl View {
                 self.roster.pulse(pulse, seen_ms);
             }
             Ok(Record::Report(report)) => self.roster.report(report, place),
-            Ok(Record::Queue(record)) => _ = self.queues.insert(record.queue, place),
-            Ok(Record::Outsider {}) => self.queues.clear(),
-            Ok(Record::Request(_) | Record::Reply(_) | Record::Marker {}) => {}
+            Ok(
+                Record::Request(_)
+                | Record::Reply(_)
+                | Record::Queue(_)
+                | Record::Outsider {}
+                | Record::Marker {},
+            ) => {}
         }
     }
 
@@ -139,8 +139,7 @@ impl View {
             }
         }
         let reports = live().filter_map(|(_, member)| Some(member.report.as_ref()?.1));
-        let needed =
-            reports.chain(self.queues.values().copied()).filter(|it| self.end.reaches(*it));
+        let needed = reports.filter(|it| self.end.reaches(*it));
         Some(Snapshot {
             time_ms: now_ms,
             from: needed.map(|place| place.offset).fold(self.end.offset, u64::min),
@@ -148,22 +147,5 @@ impl View {
             entries: self.entries.to_snapshot(now_ms),
             history: self.history.samples(),
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_snapshot_reaches_back_to_the_sources_records() {
-        let sample = include_str!("../../tests/samples/state-topic-1.jsonl");
-        let mut view = View::default();
-        // The last lines of the sample are a queue record and a marker.
-        for (offset, line) in (7..).zip(sample.lines().skip(11)) {
-            let record = Record::decode(line.as_bytes(), "hooks").map(|it| it.0);
-            view.apply(record, Arrival { offset, size: line.len(), now_ms: 0, is_fresh: true });
-        }
-        assert_eq!(view.due_snapshot("a", 0).unwrap().from, 7);
     }
 }

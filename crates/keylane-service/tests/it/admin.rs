@@ -182,7 +182,7 @@ fn host_origin_type_and_size_are_checked() {
         403
     );
     assert_eq!(request(member.address(), "/pause", &[], None).status, 405);
-    assert_eq!(member.post("/pause", json!({ "qeueu": "hooks/0" })).summary(), "422 invalid");
+    assert_eq!(member.post("/pause", json!({ "qeueu": "hooks/0" })).summary(), "400 invalid");
     let large = format!("{}{{}}", " ".repeat((256 << 10) - 1));
     assert_eq!(request(member.address(), "/pause", &[], Some(&large)).status, 413);
     assert!(!member.metrics().paused);

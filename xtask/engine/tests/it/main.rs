@@ -6,7 +6,6 @@ mod crash;
 #[cfg(unix)]
 mod interrupt;
 mod load;
-mod log;
 mod options;
 mod output;
 mod resume;

@@ -33,7 +33,7 @@ pub(crate) fn run(command: &Command, json: bool) -> Result {
     })?;
     drop(progress);
     print([if json { to_json(&report).to_string() } else { action.describe(&report) }])?;
-    action.verdict(&report, "keylane")
+    action.verdict(&report)
 }
 
 fn to_json(report: &Report) -> Value {

@@ -1,45 +1,6 @@
-//! Consistency across commands: `--config`, the spelling of options, and compatibility with the
-//! released `--json` output.
-
-use std::mem::discriminant;
+//! Consistency across commands: `--config` and the spelling of options.
 
 use super::*;
-
-/// Lists the fields of `released` that `now` lacks, or has with another type. Null fits any type.
-fn missing(released: &Value, now: Option<&Value>, path: &str) -> Vec<String> {
-    match (released, now) {
-        (Value::Null, Some(_)) | (_, Some(Value::Null)) => Vec::new(),
-        (Value::Object(fields), Some(Value::Object(now))) => fields
-            .iter()
-            .flat_map(|(name, it)| missing(it, now.get(name), &format!("{path}/{name}")))
-            .collect(),
-        (Value::Array(rows), Some(Value::Array(now))) => {
-            rows.iter().zip(now).flat_map(|(row, now)| missing(row, Some(now), path)).collect()
-        }
-        (_, Some(now)) if discriminant(released) == discriminant(now) => Vec::new(),
-        _ => vec![path.to_owned()],
-    }
-}
-
-#[test]
-fn the_json_of_953a369b_keeps_its_fields() {
-    if member::is_this_process() {
-        return member::serve();
-    }
-    let shell = &Shell::new();
-    let member = log_member(shell, "a", "g", &["broken".into()]);
-    let group = flags(&[&member.address]);
-    for line in include_str!("../../samples/953a369b-commands.jsonl").lines() {
-        let sample: Value = line.parse().unwrap();
-        let (command, released) = (sample["command"].as_str().unwrap(), &sample["output"]);
-        let now = until(command, || {
-            let output = shell.command(&format!("{command} --json {group}")).output().unwrap();
-            let now = serde_json::from_slice::<Value>(&output.stdout).ok();
-            now.filter(|now| ["done", "durable", "code"].iter().all(|it| now[it] == released[it]))
-        });
-        assert_eq!(missing(released, Some(&now), command), [""; 0]);
-    }
-}
 
 #[test]
 fn a_settings_file_or_variables_are_enough_for_every_command() {

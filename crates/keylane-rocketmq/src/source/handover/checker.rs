@@ -87,9 +87,6 @@ struct World {
     /// state topic is seen.
     topic: Vec<QueueRecord>,
     topic_end: u64,
-    /// Whether the members commit one offset below the watermark. A service does not do so while
-    /// its group has members of release 0.1.7.
-    holds_back: bool,
     /// Where the last engine began to read.
     started_at: u64,
     /// The offsets that the last owner skipped. The range starts at the broker's committed offset,
@@ -241,8 +238,7 @@ impl World {
     }
 
     fn start_owner(&mut self) {
-        let holds_back = self.holds_back && self.planted != Some(Planted::OffsetIsNotHeldBack);
-        let mut keeper = Keeper::new(self.draw(u64::MAX), holds_back).with_streams(self.streams());
+        let mut keeper = Keeper::new(self.draw(u64::MAX)).with_streams(self.streams());
         keeper.set_outsider(self.has_outsider);
         self.look_up(&mut keeper);
         self.owner = Some(Owner { keeper, engine: None, lanes: Default::default() });
@@ -362,7 +358,13 @@ impl World {
                     engine.watermark += 1;
                 }
             }
-            6..=10 => Self::commit(owner, self.now_ms),
+            6..=10 => {
+                if self.planted == Some(Planted::OffsetIsNotHeldBack) {
+                    // After a seek, the keeper knows of no message that it has read.
+                    owner.keeper.seek(queue(), SeekTo::Earliest);
+                }
+                Self::commit(owner, self.now_ms);
+            }
             11 if engine.in_flight.is_none() && self.is_rough => {
                 *engine = Engine { withdrawal: Some(false), ..Engine::default() };
                 owner.keeper.seek(queue(), SeekTo::Earliest);
@@ -424,8 +426,7 @@ impl World {
             6 => (self.incarnation, self.done) = (self.incarnation + 1, BTreeSet::new()),
             // The group briefly runs another client, which no member notices. That client commits
             // up to the slow message.
-            7 if self.holds_back
-                && self.started_at < SLOW
+            7 if self.started_at < SLOW
                 && self.late.is_empty()
                 && self.is_settled()
                 && self.offset <= SLOW =>
@@ -511,7 +512,6 @@ fn check(planted: Option<Planted>, seeds: u64) -> Result<usize, String> {
     let mut skipped = 0;
     for seed in 0..seeds {
         let mut world = World { planted, random: seed << 32, is_rough: true, ..World::default() };
-        world.holds_back = seed % 2 == 0;
         (0..600).try_for_each(|_| world.step()).map_err(|why| format!("seed {seed}: {why}"))?;
         skipped += world.skipped;
     }

@@ -143,7 +143,6 @@ pub(super) struct Keeper {
     /// Whether a member without the state topic is in the group. Records then list no finished
     /// messages.
     has_outsider: bool,
-    holds_back: bool,
     key_rule: KeyRule,
     streams: Streams,
     /// The queues for which the last attempt to read or write a list of finished messages failed.
@@ -156,8 +155,8 @@ pub(super) struct Keeper {
 }
 
 impl Keeper {
-    pub(super) fn new(seed: u64, holds_back: bool) -> Self {
-        Self { numbers: seed, holds_back, ..Self::default() }
+    pub(super) fn new(seed: u64) -> Self {
+        Self { numbers: seed, ..Self::default() }
     }
 
     pub(super) fn with_key_rule(self, key_rule: KeyRule) -> Self {
@@ -178,10 +177,6 @@ impl Keeper {
 
     pub(super) fn has_outsider(&self) -> bool {
         self.has_outsider
-    }
-
-    pub(super) fn set_holds_back(&mut self, holds_back: bool) {
-        self.holds_back = holds_back;
     }
 
     pub(super) fn seek(&mut self, queue: QueueId, to: SeekTo) {
@@ -360,12 +355,8 @@ impl Keeper {
             purpose,
             stage: Stage::Publishing { until_ms: now_ms + millis(PUBLISH_TIMEOUT) },
         };
-        // An inherited offset may already be held back, which means stored as one below the
-        // watermark. The first commit of a newly acquired queue keeps it that way, whatever the
-        // current setting.
-        let holds_back = self.holds_back || pending.is_start();
         let tenure = self.tenures.get_mut(&queue).expect("the caller has checked");
-        let record = tenure.next_record(queue, (watermark.get(), metadata), holds_back, now_ms);
+        let record = tenure.next_record(queue, (watermark.get(), metadata), now_ms);
         let Some(mut record) = record else {
             self.pending.push(pending);
             return self.store_offset(self.pending.len() - 1);

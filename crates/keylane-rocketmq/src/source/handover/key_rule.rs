@@ -2,12 +2,10 @@
 //! machine without clock or I/O.
 //!
 //! A key that is not in the list counts as finished. Under a different key rule, the same list
-//! would therefore skip unfinished messages. A list is therefore stored with the name of its rule,
-//! in a field that 0.1.7 ignores.
+//! would therefore skip unfinished messages. A list is therefore stored with the name of its rule.
 //!
-//! Services must be able to exchange lists with release 0.1.7, and their metadata already has a
-//! fingerprint of the key setting. So a service stores a *plain* list, without a rule name, until
-//! it reads a message for which 0.1.7 would select a different key.
+//! A service's stored records can also hold a *plain* list, without that name. A service trusts such
+//! a list unless it covers a message for which the keys of 0.1.7 differ from today's.
 //!
 //! Invariants:
 //!
@@ -35,9 +33,8 @@ pub(super) struct ByKey {
 #[derive(Debug, PartialEq)]
 enum Form {
     Named,
-    /// Lists of finished messages are stored without the key rule's name, because release 0.1.7
-    /// would have selected the same key for every message so far. The range has the offsets that
-    /// the inherited list may cover.
+    /// The inherited list is plain, and may cover these offsets. Until they have been read, the keys
+    /// are unverified, so the queue's lists stay plain.
     Plain(Range<u64>),
     /// The inherited list of finished messages is invalid: it may cover a message for which release
     /// 0.1.7 would select a different key. Reading stops, and the list is discarded when the queue
@@ -61,21 +58,18 @@ impl KeyRule {
     /// may trust.
     pub(super) fn inherit(&mut self, queue: QueueId, record: Option<QueueRecord>) -> String {
         let allows_plain = self.is_of_service && self.forms.get(&queue) != Some(&Form::Refuted);
-        let fresh = if allows_plain { Form::Plain(0..0) } else { Form::Named };
-        let (form, metadata) = match record {
-            None => (fresh, Some(String::new())),
+        let mut form = Form::Named;
+        let metadata = match record {
+            None => Some(String::new()),
             Some(QueueRecord { by_key: Some(ByKey { rule, metadata }), .. }) => {
-                if rule == self.keys.name_in(queue.topic()) {
-                    (Form::Named, Some(metadata))
-                } else {
-                    (fresh, None)
-                }
+                (rule == self.keys.name_in(queue.topic())).then_some(metadata)
             }
-            Some(record) if !may_list_keys(&record.metadata) => (fresh, Some(record.metadata)),
+            Some(record) if !may_list_keys(&record.metadata) => Some(record.metadata),
             Some(QueueRecord { offset, witness: Some(last), metadata, .. }) if allows_plain => {
-                (Form::Plain(offset..last.offset.saturating_add(1)), Some(metadata))
+                form = Form::Plain(offset..last.offset.saturating_add(1));
+                Some(metadata)
             }
-            Some(_) => (fresh, None),
+            Some(_) => None,
         };
         self.forms.insert(queue, form);
         if metadata.is_none() {
@@ -89,20 +83,21 @@ impl KeyRule {
     pub(super) fn admits(&mut self, fetch: &Fetch) -> bool {
         let Some(form) = self.forms.get_mut(&fetch.queue) else { return true };
         let differs = |message: &&Message| self.keys.of(message.topic()).differs_in_0_1_7(message);
-        if let Form::Plain(inherited) = form
-            && let Some(first) = fetch.messages.iter().find(differs)
-        {
+        if let Form::Plain(inherited) = form {
             // A message below the inherited range needs no check. Such a message can be read only
             // after a seek or a reset, and both of those invalidate the inherited list of finished
             // messages.
-            let is_covered = inherited.contains(&first.offset().get());
-            *form = if is_covered { Form::Refuted } else { Form::Named };
+            let mut differing = fetch.messages.iter().filter(differs);
+            if differing.any(|message| inherited.contains(&message.offset().get())) {
+                *form = Form::Refuted;
+            } else if fetch.position.get() >= inherited.end {
+                *form = Form::Named;
+            }
         }
         *form != Form::Refuted
     }
 
-    /// Stores the key rule's name with the record's metadata, if the metadata lists keys. The name
-    /// is left out while release 0.1.7 must be able to read the metadata.
+    /// Stores the key rule's name with the record's metadata, if the metadata lists keys.
     pub(super) fn bind(&self, queue: QueueId, record: &mut QueueRecord) {
         if self.forms[&queue] == Form::Named && may_list_keys(&record.metadata) {
             let metadata = std::mem::take(&mut record.metadata);

@@ -34,15 +34,14 @@ impl Witness {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(super) struct QueueRecord {
     pub(super) queue: String,
-    /// The writer's clock. Only releases before 0.2.0 derive the record's age from it.
+    /// The writer's clock. The format requires it, but a record's age comes from `stored_ms`.
     pub(super) time_ms: i64,
     pub(super) token: Token,
     /// The previous token, which the broker holds until this commit has written its own token.
     pub(super) follows: Token,
     /// The engine's watermark.
     pub(super) offset: u64,
-    /// Whether the broker stores `offset - 1` instead of `offset`. Release 0.1.7 mistakes that for
-    /// an offset reset, and does not trust the record.
+    /// Whether the broker stores `offset - 1` instead of `offset`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) held_back: bool,
     pub(super) metadata: String,

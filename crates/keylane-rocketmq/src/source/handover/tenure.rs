@@ -89,7 +89,6 @@ impl Tenure {
         &mut self,
         queue: QueueId,
         (offset, metadata): (u64, String),
-        may_hold_back: bool,
         time_ms: i64,
     ) -> Option<QueueRecord> {
         self.watermark = offset;
@@ -108,7 +107,7 @@ impl Tenure {
             token: self.published,
             follows: self.slot,
             offset,
-            held_back: may_hold_back && is_inside && !metadata.is_empty(),
+            held_back: is_inside && !metadata.is_empty(),
             metadata,
             by_key: None,
             witness: self.witness,

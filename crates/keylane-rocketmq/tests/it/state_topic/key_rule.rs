@@ -106,7 +106,20 @@ impl Backlog {
         member.metrics().succeeded - 1
     }
 
-    fn is_listed_for_0_1_7(&self) -> bool {
+    /// Stores the lists without their rule's name, as services did before 0.2.0.
+    fn make_plain(&self) {
+        member::on_broker(&self.0, |broker| {
+            for put in broker.topics.get_mut("state").unwrap()[0].messages.iter_mut().flatten() {
+                let mut record = parse(put).unwrap();
+                if let Some(by_key) = record["body"].as_object_mut().unwrap().remove("by_key") {
+                    record["body"]["metadata"] = by_key["metadata"].clone();
+                    put.body = record.to_string().into_bytes();
+                }
+            }
+        });
+    }
+
+    fn is_plain(&self) -> bool {
         let mut all = records(&self.0, "a", "state").into_iter();
         let last = all.rfind(|it| it["kind"] == "queue").unwrap();
         last["body"]["metadata"].as_str().unwrap().starts_with("keylane2:")
@@ -120,7 +133,10 @@ fn a_list_by_key_skips_nothing_after_the_key_has_changed() {
         let backlog = Backlog::new(0, "go");
         let before = if was_service { of_service } else { of_crate }(&backlog, KeyFrom::Keys);
         assert_eq!([backlog.run(&before, true), backlog.run(&before, true)], [PAIRS, 0]);
-        assert_eq!(backlog.is_listed_for_0_1_7(), was_service);
+        assert!(!backlog.is_plain());
+        if was_service {
+            backlog.make_plain();
+        }
         let after =
             if is_service { of_service } else { of_crate }(&backlog, KeyFrom::ShardingKeyOrKeys);
         assert_eq!(backlog.run(&after, false), 2 * PAIRS + 3);
@@ -141,17 +157,22 @@ fn a_list_by_keys_stays_readable_when_the_queues_order_becomes_the_default() {
 fn a_service_discards_a_list_of_0_1_7_once_if_it_covers_a_changed_key() {
     let backlog = Backlog::new(PAIRS - 1, "go");
     let [old, new] = [KeyFrom::Keys, KeyFrom::ShardingKeyOrKeys].map(|key| backlog.of_service(key));
-    assert_eq!([&old, &new, &new].map(|it| backlog.run(it, true)), [PAIRS, PAIRS + 2, 0]);
-    assert!(!backlog.is_listed_for_0_1_7());
+    assert_eq!(backlog.run(&old, true), PAIRS);
+    backlog.make_plain();
+    assert_eq!([&new, &new].map(|config| backlog.run(config, true)), [PAIRS + 2, 0]);
+    assert!(!backlog.is_plain());
 }
 
 #[test]
-fn a_service_exchanges_lists_with_0_1_7_until_a_key_changes() {
+fn a_service_trusts_a_plain_list_with_unchanged_keys_and_names_it() {
     let backlog = Backlog::new(PAIRS / 2, "stuck");
     let [old, new] = [KeyFrom::Keys, KeyFrom::ShardingKeyOrKeys].map(|key| backlog.of_service(key));
-    assert_eq!([&old, &new].map(|it| backlog.run(it, true)), [PAIRS, 0]);
-    assert!(backlog.is_listed_for_0_1_7());
+    assert_eq!(backlog.run(&old, true), PAIRS);
+    backlog.make_plain();
+    assert!(backlog.is_plain());
+    assert_eq!(backlog.run(&new, true), 0);
+    assert!(!backlog.is_plain());
     backlog.0.put("a", "t", 0, Put::new("m").with("KEYS", "event").with("SHARDING_KEY", "fine"));
     assert_eq!([&new, &new].map(|it| backlog.run(it, true)), [1, 0]);
-    assert!(!backlog.is_listed_for_0_1_7());
+    assert!(!backlog.is_plain());
 }

@@ -1,10 +1,8 @@
 //! Handovers while the in-process brokers fail, and what a handover costs.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use keylane::{ProblemKind, StopReport};
-use keylane_rocketmq::service::hold_back_while;
 
 use super::*;
 
@@ -307,15 +305,12 @@ fn members_stay_ready_beside_a_canary_with_another_filter() {
 }
 
 #[test]
-fn a_service_holds_its_offset_back_while_it_may() {
-    let (mut rig, is_allowed) = (Rig::new(), Arc::<AtomicBool>::default());
-    rig.config = hold_back_while(share_state_topic(rig.config, "state"), Arc::clone(&is_allowed));
+fn a_service_holds_its_offset_back() {
+    let mut rig = Rig::new();
+    rig.config = share_state_topic(rig.config, "state");
     let member = rig.start();
-    for (allows, expected) in [(false, 2), (true, 1), (false, 2)] {
-        is_allowed.store(allows, Ordering::Relaxed);
-        rig.catch_up();
-        until_so("it is committed", || rig.cluster.committed("a", "g", "t", 0) == Some(expected));
-    }
+    rig.catch_up();
+    until_so("it is committed", || rig.cluster.committed("a", "g", "t", 0) == Some(1));
     stop(member);
     assert_eq!(rig.repeats(), 0);
 }

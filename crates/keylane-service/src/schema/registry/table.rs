@@ -47,7 +47,8 @@ pub(super) fn read(settings: &mut Settings) -> Result<Option<(Client, bool)>, Er
     let proxies = Proxies::read(settings)?;
     let lines = properties::lines(settings);
     let Some(mut table) = table else {
-        // Earlier releases ignored these properties, so an error in them must not prevent startup.
+        // Other clients share the file, and the payloads may have no schemas. A message that needs the
+        // registry fails when it is decoded.
         let mut table = Table::default();
         let client = properties::apply(&lines, &mut table).and_then(|()| table.client(&proxies));
         let warn = |(_, problem): Invalid| {

@@ -91,7 +91,7 @@ fn run(table: &str, tenant_field: &str, way: Way) {
             panic!("{row}")
         };
         let body: Value = serde_json::from_str(body).unwrap();
-        let command = Command::parse(route, body.clone(), 400);
+        let command = Command::parse(route, body.clone());
         let code = match (way, &relay) {
             (_, Some(relay)) => post(
                 &relay.member,

@@ -306,11 +306,16 @@ impl Selection {
         };
         let members: Vec<_> = group.members.iter().collect();
         let results = in_parallel(&members, |member| self.pages(group, member, search.clone()));
-        // Errors are ignored, because members of older releases refuse this search.
-        let lists = members
-            .into_iter()
-            .zip(results.into_iter().map(std::result::Result::unwrap_or_default));
-        lists.flat_map(|(member, keys)| keys.into_iter().map(move |key| (member, key))).collect()
+        let mut found = Vec::new();
+        for (member, result) in members.into_iter().zip(results) {
+            match result {
+                Ok(keys) => found.extend(keys.into_iter().map(|key| (member, key))),
+                Err(refusal) => {
+                    note(&format!("no blocked keys from {}: {refusal}", member.address))
+                }
+            }
+        }
+        found
     }
 
     fn run<'a>(&self, group: &'a Group) -> Result<Found<'a>> {
@@ -318,13 +323,7 @@ impl Selection {
         let mut search =
             Search { limit: Some(limit.min(Search::LIMIT_MAX)), ..self.search.clone() };
         let members = match self.search.queue.as_ref().map(|name| group.owner(name)).transpose()? {
-            // When searching by cause, skip members that report no causes. They may run an older
-            // release, which refuses such a search.
-            None => group
-                .members
-                .iter()
-                .filter(|it| search.cause.is_none() || !it.status.blocked_by.is_empty())
-                .collect(),
+            None => group.members.iter().collect(),
             Some((owner, partition)) => {
                 search.queue = Some(partition.queue.clone());
                 vec![owner]

@@ -229,8 +229,11 @@ fn preview(group: &Group, rule: &Rule, is_dry_run: bool) -> Result<Vec<Option<op
         Err(refusal) if (is_dry_run || group.shared.is_some()) && refusal.is("invalid") => {
             Err(Failure::Check(format!("{}: {refusal}", it.address)))
         }
-        // Members of older releases lack this route. Any other error is reported when the rule is
-        // added.
+        Err(refusal) if is_dry_run => {
+            note(&format!("warning: {} has not checked the rule: {refusal}", it.address));
+            Ok(None)
+        }
+        // Any other error is reported when the rule is added.
         _ => Ok(None),
     });
     let all = replies.into_iter().collect::<Result<Vec<_>>>()?;

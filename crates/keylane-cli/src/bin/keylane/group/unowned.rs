@@ -25,12 +25,11 @@ impl Group {
         let mut found = match self.client.send(via, &Command::Unowned(known.into_iter().collect()))
         {
             Ok(Reply::Unowned { unowned }) => unowned.unwrap_or_default(),
-            Err(why) if why.is("broker") => {
+            Err(why) => {
                 note(&format!("warning: cannot tell whether every partition has an owner: {why}"));
                 Vec::new()
             }
-            // Members of older releases lack this route.
-            _ => Vec::new(),
+            Ok(_) => Vec::new(),
         };
         found.sort_by(|one, other| split_queue(&one.queue).cmp(&split_queue(&other.queue)));
         found

@@ -13,7 +13,7 @@ use keylane_testkit::process::{Process, signal};
 
 use super::{Cluster, KAFKA, ROCKETMQ, until};
 use crate::forward::spawn;
-use receiver::{DOWN, EARLY, Event, Receiver, STUCK, assert_once_in_order};
+use receiver::{DOWN, Event, Receiver, STUCK, assert_once_in_order};
 
 /// The number of members and also of queues, so that each member owns one queue.
 const MEMBERS: u32 = 3;
@@ -56,15 +56,10 @@ fn upgrade_and_roll_back(variable: &str, backlog: Backlog) {
         return keylane_testkit::skipped!("KEYLANE_RELEASED does not name an earlier command");
     };
     let mut group = Group::new(cluster, backlog);
-    // A service of 0.1.8 commits exact offsets. They are held back once they advance under this
-    // build.
-    let holds_back = variable == ROCKETMQ && backlog == Backlog::OfKey;
-    if holds_back {
-        group.send(&[(EARLY.to_owned(), "acme")]);
-    }
-    group.send_round();
-    group.send_backlog();
     let mut members = Vec::from_iter((0..MEMBERS).map(|number| group.start(&previous, number)));
+    // A rebalance during the backlog could repeat messages, before any upgrade has begun.
+    group.distribute("the start");
+    group.send_backlog();
     group.settle("the start");
     for (step, program) in [("upgrade", env!("CARGO_BIN_EXE_keylane")), ("rollback", &previous)] {
         for (number, member) in (0..).zip(&mut members) {
@@ -72,13 +67,6 @@ fn upgrade_and_roll_back(variable: &str, backlog: Backlog) {
             stop(member);
             *member = group.start(program, number);
             group.settle(&format!("the {step} of member {number}"));
-        }
-        if holds_back && step == "upgrade" {
-            group.receiver.accept_early();
-            until("every offset is held back", || {
-                let records = stored::queue_records(&group.cluster);
-                records.iter().all(|it| it["held_back"] == true).then_some(())
-            });
         }
     }
     group.receiver.recover();
@@ -177,15 +165,19 @@ impl Group {
         assert_once_in_order(&format!("requests after {step}"), &self.receiver.accepted(), &due);
     }
 
-    /// Keeps sending until each member has a queue, and has itself committed the expected kind of
-    /// list.
-    fn settle(&mut self, step: &str) {
+    /// Keeps sending until each member has a queue.
+    fn distribute(&mut self, step: &str) {
         until(&format!("every member has a queue after {step}"), || {
             let first = self.sent.len();
             self.send_round();
             self.catch_up(step);
             (self.receiver.senders_from(first) == MEMBERS as usize).then_some(())
         });
+    }
+
+    /// Waits until each member has a queue, and has itself committed the expected kind of list.
+    fn settle(&mut self, step: &str) {
+        self.distribute(step);
         let format = match self.backlog {
             Backlog::OfKey => "keylane2:",
             Backlog::OfTenant => "keylane3:",

@@ -6,7 +6,7 @@ use super::*;
 #[test]
 fn a_clean_handover_repeats_nothing_despite_a_former_owners_late_record() {
     for seed in 0..50 {
-        let mut world = World { random: seed << 32, holds_back: seed % 2 == 0, ..World::default() };
+        let mut world = World { random: seed << 32, ..World::default() };
         let mut of_former_owner = None;
         for _ in 0..3 {
             (0..40).try_for_each(|_| world.step()).unwrap();
@@ -74,7 +74,7 @@ fn a_queue_starts_without_a_write_to_an_unused_slot() {
 
 #[test]
 fn a_new_owner_completes_the_commits_that_the_broker_has_forgotten() {
-    let mut world = World { done: (0..MESSAGES).collect(), holds_back: true, ..World::default() };
+    let mut world = World { done: (0..MESSAGES).collect(), ..World::default() };
     world.start_owner();
     let mut owner = world.owner.take().unwrap();
     world.settle(&mut owner);
@@ -113,6 +113,6 @@ fn a_forgotten_offset_is_restored_only_as_far_as_its_witness() {
             world.settle(&mut owner);
         }
         (world.offset, world.slot, world.hint) = world.flushed;
-        assert_eq!(inherit(Some(1), &mut world).unwrap().record.is_ok(), is_trusted);
+        assert_eq!(inherit(Some(world.offset), &mut world).unwrap().record.is_ok(), is_trusted);
     }
 }

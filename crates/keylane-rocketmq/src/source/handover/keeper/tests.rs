@@ -16,7 +16,7 @@ fn at(offset: u64) -> Watermark {
 
 /// Returns a keeper whose source has just reported the committed offset 10.
 fn keeper() -> Keeper {
-    let mut keeper = Keeper::new(1, true);
+    let mut keeper = Keeper::new(1);
     let committed = Committed::At { watermark: at(10), metadata: String::new() };
     keeper.observe(SourceEvent::LookedUp { queue: queue(), committed });
     keeper

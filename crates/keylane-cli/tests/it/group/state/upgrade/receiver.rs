@@ -9,8 +9,6 @@ use crate::forward::{Endpoint, status};
 
 /// Keys that start with this fail.
 pub(super) const STUCK: &str = "stuck";
-/// Keys that start with this fail until the upgrade is complete.
-pub(super) const EARLY: &str = "early";
 /// The tenant that fails.
 pub(super) const DOWN: &str = "down";
 
@@ -24,7 +22,6 @@ pub(super) struct Event {
 
 #[derive(Default)]
 struct State {
-    accepts_early: bool,
     has_recovered: bool,
     /// The accepted events, each with its request line, whose path names the member.
     accepted: Vec<(Event, String)>,
@@ -33,8 +30,7 @@ struct State {
 
 impl State {
     fn accepts(&self, event: &Event) -> bool {
-        let is_early = event.key.starts_with(EARLY) && !self.accepts_early;
-        self.has_recovered || !(is_early || event.key.starts_with(STUCK) || event.tenant == DOWN)
+        self.has_recovered || !(event.key.starts_with(STUCK) || event.tenant == DOWN)
     }
 }
 
@@ -62,10 +58,6 @@ impl Receiver {
 
     pub(super) fn url(&self) -> &str {
         &self.endpoint.url
-    }
-
-    pub(super) fn accept_early(&self) {
-        self.state.lock().unwrap().accepts_early = true;
     }
 
     pub(super) fn recover(&self) {

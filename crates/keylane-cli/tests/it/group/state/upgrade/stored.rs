@@ -18,7 +18,10 @@ pub(super) fn metadata(cluster: &Cluster) -> Vec<String> {
     if cluster.is_kafka {
         return of_offsets(cluster);
     }
-    let text = |record: &Value| record["metadata"].as_str().unwrap_or_default().to_owned();
+    let text = |record: &Value| {
+        let list = record.get("by_key").unwrap_or(record);
+        list["metadata"].as_str().unwrap_or_default().to_owned()
+    };
     queue_records(cluster).iter().map(text).collect()
 }
 
@@ -36,7 +39,7 @@ fn of_offsets(cluster: &Cluster) -> Vec<String> {
 }
 
 /// Returns the last state topic record of each RocketMQ queue.
-pub(super) fn queue_records(cluster: &Cluster) -> Vec<Value> {
+fn queue_records(cluster: &Cluster) -> Vec<Value> {
     let mut client = RocketMqTopics::new(Client::new([&cluster.servers]).unwrap());
     let records: Vec<Value> = payloads(&mut client, &format!("{}-state", cluster.topic));
     let of_queue = |queue: &QueueId| {
