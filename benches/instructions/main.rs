@@ -48,8 +48,9 @@ type SetUp = fn() -> Run;
 
 /// All cases. The last [`DEEP`] cases are slow to set up in valgrind, so they run only with `--
 /// --deep`.
-const CASES: [(&str, SetUp); 26] = [
+const CASES: [(&str, SetUp); 27] = [
     ("router: from the source to the channels", || router(Options::None)),
+    ("router, with Kafka's default order", || router(Options::KafkaOrder)),
     ("router, with route_by", || router(Options::RouteBy)),
     ("router, with a service's key and tenant", || router(Options::Tenants)),
     ("shard: from a channel to finished", || shard(Options::None)),

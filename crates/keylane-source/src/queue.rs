@@ -72,6 +72,7 @@ impl QueueId {
     }
 
     /// The queue's number inside its topic (and broker).
+    #[doc(alias("partition"))]
     pub fn index(self) -> u32 {
         self.0.index
     }

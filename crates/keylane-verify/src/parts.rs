@@ -33,6 +33,8 @@ pub enum Options {
     Breaker,
     /// The circuit breaker, `call_timeout` and `key_rate_limit`.
     KeyRate,
+    /// The default options, with the default order of the Kafka source.
+    KafkaOrder,
     /// Only `route_by`, which returns the message's key.
     RouteBy,
     /// The webhook service's options: breaker and timeout, with a key and a tenant from the
@@ -85,6 +87,8 @@ impl<S: Source> Inline<S> {
                 _ => None,
             },
             tenants: (options == Options::Tenants).then(|| Tenants::by(part(10..12))),
+            default_order: (options == Options::KafkaOrder)
+                .then(|| Arc::new(keylane_identity::ByIdentity) as _),
             shards,
             flow,
             in_flight_max,

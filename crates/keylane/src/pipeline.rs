@@ -31,7 +31,7 @@ pub(crate) use shared::chunk::Run;
 pub(crate) use shared::user_code::is_waited_for_by;
 pub(crate) use standalone::Standalone;
 pub(crate) use threads::Threads;
-#[cfg(feature = "tokio")]
+#[cfg(any(feature = "signals", feature = "tokio"))]
 pub(crate) use threads::spawn_detached;
 
 /// Converts a count or size of data that is held in memory, and so always fits, to `usize`.

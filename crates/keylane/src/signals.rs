@@ -3,14 +3,13 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use std::{io, thread};
 
 use parking_lot::Mutex;
 use signal_hook::consts::{SIGINT, SIGTERM};
 
 use crate::consumer::{Consumer, Stopper};
 use crate::error::Error;
-use crate::pipeline::Shared;
+use crate::pipeline::{Shared, spawn_detached};
 
 const THREAD: &str = "keylane-signals";
 /// A handler can only set a flag on every platform, so a thread checks that flag.
@@ -25,7 +24,7 @@ pub(crate) fn start_with_handlers(
 ) -> Result<Consumer, Error> {
     let mut consumers = CONSUMERS.lock();
     if consumers.is_none() {
-        install().map_err(|cause| Error::thread(THREAD.to_owned(), cause))?;
+        install()?;
     }
     let consumers = consumers.get_or_insert_default();
     consumers.retain(|consumer| consumer.strong_count() > 0);
@@ -35,12 +34,12 @@ pub(crate) fn start_with_handlers(
 }
 
 #[expect(clippy::disallowed_methods, reason = "the simulator has no signals")]
-fn install() -> io::Result<()> {
+fn install() -> Result<(), Error> {
     let received = Arc::new(AtomicUsize::new(0));
     let watched = Arc::clone(&received);
-    thread::Builder::new().name(THREAD.to_owned()).spawn(move || {
+    spawn_detached(THREAD, move || {
         loop {
-            thread::sleep(CHECK_EVERY);
+            std::thread::sleep(CHECK_EVERY);
             if let Ok(signal @ 1..) = i32::try_from(watched.swap(0, Ordering::SeqCst)) {
                 handle(signal);
             }
@@ -48,7 +47,8 @@ fn install() -> io::Result<()> {
     })?;
     for signal in [SIGINT, SIGTERM] {
         let value = signal.unsigned_abs() as usize;
-        signal_hook::flag::register_usize(signal, Arc::clone(&received), value)?;
+        signal_hook::flag::register_usize(signal, Arc::clone(&received), value)
+            .map_err(|cause| Error::thread(THREAD.to_owned(), cause))?;
     }
     Ok(())
 }

@@ -252,7 +252,7 @@ impl Spawner {
 
 /// Runs a blocking function on a new, detached thread, so that async code can wait for the
 /// consumer.
-#[cfg(feature = "tokio")]
+#[cfg(any(feature = "signals", feature = "tokio"))]
 pub(crate) fn spawn_detached(name: &str, run: impl FnOnce() + Send + 'static) -> Result<(), Error> {
     let spawned = Builder::new().name(name.to_owned()).spawn(run);
     spawned.map(drop).map_err(|cause| Error::thread(name.to_owned(), cause))
