@@ -11,7 +11,7 @@ use crate::support::*;
 mod embedded;
 mod transactions;
 
-type Builder = ConsumerBuilder<Box<dyn Source>>;
+type Builder = ConsumerBuilder;
 
 const HOUR: std::time::Duration = SECOND.saturating_mul(3_600);
 

@@ -28,7 +28,7 @@ impl Folder {
         Self { log, _folder: folder }
     }
 
-    fn builder(&self) -> ConsumerBuilder<impl Source + use<>> {
+    fn builder(&self) -> ConsumerBuilder {
         Consumer::builder(self.log.source("in", "copier").unwrap())
     }
 
