@@ -16,10 +16,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use keylane_identity::ByIdentity;
-use keylane_source::advice::Symptom;
 use keylane_source::{
-    Commit, DefaultOrder, FetchLimits, Message, Output, OutputCheck, Position, QueueId, SeekTo,
-    Source, SourceError, SourceEvent, SourceStatus, SourceWaker, Traffic, Transactions,
+    Commit, DefaultOrder, FetchLimits, Message, MessageTracer, Output, OutputCheck, OutputSink,
+    QueueId, QueueInfo, QueueLocks, SeekTo, Source, SourceError, SourceEvent, SourceInfo,
+    SourceStatus, SourceWaker, Traffic, Transactions,
 };
 use rdkafka::ClientConfig;
 
@@ -203,10 +203,6 @@ impl Source for KafkaSource {
         self.offsets.enqueue_start(&self.queues, queue, start);
     }
 
-    fn default_start(&self) -> SeekTo {
-        self.options.default_start
-    }
-
     fn default_order(&self) -> Option<Arc<dyn DefaultOrder>> {
         Some(Arc::new(ByIdentity))
     }
@@ -245,12 +241,6 @@ impl Source for KafkaSource {
         self.group.grant_revoke_time(&self.options, wanted)
     }
 
-    fn revoke_time_max(&self) -> Option<(Duration, &'static str)> {
-        let Options { topics, revoke_max, revoke_setting, .. } = &self.options;
-        let granted = *revoke_max - REVOKE_MARGIN.min(*revoke_max / 4);
-        matches!(topics, Topics::Subscribe(_)).then_some((granted, *revoke_setting))
-    }
-
     fn release(&mut self, queue: QueueId) {
         self.group.on_release(&mut context!(self), queue);
     }
@@ -258,20 +248,6 @@ impl Source for KafkaSource {
     fn waker(&self) -> SourceWaker {
         let signal = Arc::clone(&self.signal);
         SourceWaker::new(move || signal.wake())
-    }
-
-    fn metadata_max(&self) -> usize {
-        self.committer.metadata_max()
-    }
-
-    fn advice(&self, symptom: Symptom) -> Option<&'static str> {
-        let Symptom::FinishedUpTo { queue, end } = symptom else { return None };
-        let is_truncated = self.queues.get(queue)?.history.has_ended_below(end);
-        is_truncated.then_some("its leader has lost acknowledged messages")
-    }
-
-    fn begin_position(&self, queue: QueueId) -> Option<Position> {
-        self.offsets.begin_position(queue)
     }
 
     fn traffic(&self) -> Traffic {
@@ -295,6 +271,37 @@ impl Source for KafkaSource {
         events: &mut Vec<SourceEvent>,
     ) -> Result<(), SourceError> {
         self.close_within(timeout, events)
+    }
+
+    fn info(&self) -> SourceInfo {
+        let mut info = SourceInfo::default();
+        info.default_start = self.options.default_start;
+        info.revoke_time_max = {
+            let Options { topics, revoke_max, revoke_setting, .. } = &self.options;
+            let granted = *revoke_max - REVOKE_MARGIN.min(*revoke_max / 4);
+            matches!(topics, Topics::Subscribe(_)).then_some((granted, *revoke_setting))
+        };
+        info.metadata_max = self.committer.metadata_max();
+        info
+    }
+
+    fn queue_info(&self, queue: QueueId) -> QueueInfo {
+        let mut info = QueueInfo::default();
+        info.begin = self.offsets.begin_position(queue);
+        info.lowest_end = self.queues.get(queue).and_then(|state| state.history.lowest_end());
+        info
+    }
+
+    fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
+        None
+    }
+
+    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
+        None
+    }
+
+    fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
+        None
     }
 }
 

@@ -25,8 +25,9 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use keylane_source::{
-    Commit, Emptied, EndOffset, FetchLimits, Message, OutputBatch, OutputCheck, OutputSink,
-    QueueId, ResetCause, SeekTo, Source, SourceError, SourceEvent, SourceStatus, SourceWaker,
+    Commit, DefaultOrder, Emptied, EndOffset, FetchLimits, Message, MessageTracer, OutputBatch,
+    OutputCheck, OutputSink, QueueId, QueueInfo, QueueLocks, ResetCause, SeekTo, Source,
+    SourceError, SourceEvent, SourceInfo, SourceStatus, SourceWaker, Traffic, Transactions,
 };
 
 use crate::Error;
@@ -410,20 +411,6 @@ impl Source for LogSource {
         self.look_ups.retain(|asked| *asked != index);
     }
 
-    fn end_position(&self, queue: QueueId) -> Option<keylane_source::Position> {
-        let bounds = self.topic.queues.get(queue.index() as usize).filter(|it| it.id == queue)?;
-        Some(at(bounds.end()))
-    }
-
-    fn begin_position(&self, queue: QueueId) -> Option<keylane_source::Position> {
-        let bounds = self.topic.queues.get(queue.index() as usize).filter(|it| it.id == queue)?;
-        Some(at(bounds.begin()))
-    }
-
-    fn metadata_max(&self) -> usize {
-        METADATA_BYTES_MAX
-    }
-
     fn waker(&self) -> SourceWaker {
         let inbox = Arc::clone(&self.inbox);
         SourceWaker::new(move || inbox.wake())
@@ -458,6 +445,51 @@ impl Source for LogSource {
              {timeout:?}",
             self.topic.name, self.group, self.pending_requests
         )))
+    }
+
+    fn info(&self) -> SourceInfo {
+        let mut info = SourceInfo::default();
+        info.metadata_max = METADATA_BYTES_MAX;
+        info
+    }
+
+    fn queue_info(&self, queue: QueueId) -> QueueInfo {
+        let mut info = QueueInfo::default();
+        if let Some(bounds) = self.topic.queues.get(queue.index() as usize)
+            && bounds.id == queue
+        {
+            info.begin = Some(at(bounds.begin()));
+            info.end = Some(at(bounds.end()));
+        }
+        info
+    }
+
+    fn default_order(&self) -> Option<Arc<dyn DefaultOrder>> {
+        None
+    }
+
+    fn confirm_end(&mut self) -> Result<bool, SourceError> {
+        Ok(true)
+    }
+
+    fn revoke_time(&mut self, wanted: Duration) -> Duration {
+        wanted
+    }
+
+    fn traffic(&self) -> Traffic {
+        Traffic::default()
+    }
+
+    fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
+        None
+    }
+
+    fn transactions(&mut self) -> Option<&mut dyn Transactions> {
+        None
+    }
+
+    fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
+        None
     }
 }
 

@@ -2,8 +2,6 @@
 //!
 //! **This is not a stable API.**
 
-use crate::{Position, QueueId};
-
 /// A condition for which [`Source::advice`](crate::Source::advice) may know a fix.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
@@ -12,15 +10,6 @@ pub enum Symptom {
     NoKeys,
     /// Another member holds a queue's lock.
     RefusedLock,
-    /// The engine's list of finished messages reaches up to `end`, and the engine is about to skip
-    /// those messages. A source returns `Some` only if it can prove that the queue's end offset has
-    /// been below `end` since the last seek. The engine then discards the list.
-    FinishedUpTo {
-        /// The queue.
-        queue: QueueId,
-        /// The position after the last finished message.
-        end: Position,
-    },
 }
 
 /// Supplies the fixes that the engine suggests in its warnings about keys. It is for a layer above

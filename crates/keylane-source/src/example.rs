@@ -117,4 +117,16 @@ impl Source for Member {
         events.append(&mut self.pending);
         Ok(())
     }
+    // This broker has no rebalances, metadata, locks or outputs, and never fails.
+    fn info(&self) -> SourceInfo { SourceInfo::default() }
+    fn queue_info(&self, _: QueueId) -> QueueInfo { QueueInfo::default() }
+    fn status(&self) -> SourceStatus { SourceStatus::Working }
+    fn traffic(&self) -> Traffic { Traffic::default() }
+    fn confirm_end(&mut self) -> Result<bool, SourceError> { Ok(true) }
+    fn revoke_time(&mut self, wanted: Duration) -> Duration { wanted }
+    fn default_order(&self) -> Option<Arc<dyn DefaultOrder>> { None }
+    fn locks(&mut self) -> Option<&mut dyn QueueLocks> { None }
+    fn transactions(&mut self) -> Option<&mut dyn Transactions> { None }
+    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> { None }
+    fn tracer(&self) -> Option<Arc<dyn MessageTracer>> { None }
 }

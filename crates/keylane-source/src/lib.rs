@@ -56,6 +56,7 @@ mod event;
 mod headers;
 #[doc(hidden)]
 pub mod hold_back;
+mod info;
 mod lock;
 mod message;
 mod order;
@@ -81,6 +82,7 @@ pub use emptied::Emptied;
 pub use error::SourceError;
 pub use event::{Committed, EndOffset, Fetch, ResetCause, SourceEvent};
 pub use headers::{Headers, HeadersBuilder, HeadersIter};
+pub use info::{QueueInfo, SourceInfo};
 pub use lock::{LockReply, LockTag, QueueLocks};
 pub use message::{Message, MessageParts};
 pub use order::{DefaultOrder, Lane};

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::{
-    DefaultOrder, Message, MessageTracer, OutputSink, Position, QueueId, QueueLocks, SourceError,
-    SourceEvent, Transactions, Watermark,
+    DefaultOrder, Message, MessageTracer, OutputSink, Position, QueueId, QueueInfo, QueueLocks,
+    SourceError, SourceEvent, SourceInfo, Transactions, Watermark,
 };
 
 /// The engine's interface to a message broker.
@@ -26,6 +26,9 @@ use crate::{
 ///    `Lost`.
 ///
 /// The conformance suite in `keylane-testkit` tests each of these.
+///
+/// Only methods whose omission is harmless have a default. So a wrapper around another source cannot
+/// forget to forward, for example, its [`locks`](Self::locks).
 pub trait Source: Send {
     /// Waits up to `wait` for events, and appends them to `events`.
     ///
@@ -68,6 +71,12 @@ pub trait Source: Send {
     /// Requests the group's committed offset; the response is [`SourceEvent::LookedUp`].
     fn look_up_committed(&mut self, queue: QueueId);
 
+    /// Returns the source's limits and defaults. They may change, so the engine calls this often.
+    fn info(&self) -> SourceInfo;
+
+    /// Returns what the source knows about an assigned queue's positions.
+    fn queue_info(&self, queue: QueueId) -> QueueInfo;
+
     /// Resolves the start position of a queue that the group has never committed. The response is
     /// [`SourceEvent::LookedUp`], with the watermark to start at.
     ///
@@ -77,57 +86,35 @@ pub trait Source: Send {
     /// member was running. After [`Committed::Failed`](crate::Committed::Failed) the engine
     /// retries.
     ///
-    /// The default only repeats the lookup. A new group can then start only at the first message:
-    /// with another start position the queue is not read, and the engine reports a failed lookup.
-    fn settle_start(&mut self, queue: QueueId, _start: SeekTo) {
-        self.look_up_committed(queue);
-    }
-
-    /// The start position of a new group, unless the consumer sets one. Default: the first message.
-    fn default_start(&self) -> SeekTo {
-        SeekTo::Earliest
-    }
+    /// A source may instead only repeat the lookup. A new group can then start only at the first
+    /// message: with another start position, the engine reports a failed lookup.
+    fn settle_start(&mut self, queue: QueueId, start: SeekTo);
 
     /// Returns how messages are ordered, unless the consumer sets `route_by` or `order_by`. The
-    /// engine calls this once, before the first poll. Default: `None`, which orders them by the
-    /// bytes of their keys.
-    fn default_order(&self) -> Option<Arc<dyn DefaultOrder>> {
-        None
-    }
+    /// engine calls this once, before the first poll. `None` orders them by the bytes of
+    /// their keys.
+    fn default_order(&self) -> Option<Arc<dyn DefaultOrder>>;
 
     /// Returns whether a consumer that stops at the end of its queues may stop now. It may stop if
     /// the reported end offsets are complete, and no queue with unread messages is about to be
     /// assigned to this member. The engine calls this method repeatedly while every assigned queue
-    /// is finished. The method must not block. Default: `true`.
+    /// is finished. The method must not block.
     ///
     /// # Errors
     ///
     /// The end cannot be established, for example because no topic matches the subscription. The
     /// consumer stops with this error if it persists.
-    fn confirm_end(&mut self) -> Result<bool, SourceError> {
-        Ok(true)
-    }
+    fn confirm_end(&mut self) -> Result<bool, SourceError>;
 
     /// The state of the source as a whole. The engine reads the status after each
     /// [`poll`](Self::poll), so a source should update it during `poll`. This method must not
-    /// block. Default: [`SourceStatus::Working`].
-    fn status(&self) -> SourceStatus {
-        SourceStatus::Working
-    }
+    /// block.
+    fn status(&self) -> SourceStatus;
 
     /// Asks for time to hand over a revoked queue. `wanted` is the duration that the engine needs.
     /// Returns how long the source will wait before it reports the queue as lost. The engine calls
-    /// this for each [`SourceEvent::Revoking`]. Default: `wanted`.
-    fn revoke_time(&mut self, wanted: Duration) -> Duration {
-        wanted
-    }
-
-    /// Returns the longest duration that [`revoke_time`](Self::revoke_time) grants, and the name of
-    /// the setting that raises this limit. By default the engine requests this duration, and warns
-    /// at startup if listener calls may take longer. Default: `None`, which means no limit.
-    fn revoke_time_max(&self) -> Option<(Duration, &'static str)> {
-        None
-    }
+    /// this for each [`SourceEvent::Revoking`]. A source without a limit returns `wanted`.
+    fn revoke_time(&mut self, wanted: Duration) -> Duration;
 
     /// Completes a [`SourceEvent::Revoking`]: the queue is drained and its last commit has a
     /// result, so another member may take it. The engine also calls it for a queue that has failed.
@@ -145,20 +132,6 @@ pub trait Source: Send {
         drop(emptied);
     }
 
-    /// Returns how many characters of [metadata](Commit::metadata) the broker stores with a
-    /// committed offset. The engine lists finished messages above the watermark there, so that a
-    /// restart does not redeliver them. Default: 0, which disables metadata.
-    fn metadata_max(&self) -> usize {
-        0
-    }
-
-    /// Like [`metadata_max`](Self::metadata_max), for the last commits of a queue that is being
-    /// revoked or stopped. A source can afford more for these than for its periodic commits.
-    /// Default: `metadata_max`.
-    fn final_metadata_max(&self) -> usize {
-        self.metadata_max()
-    }
-
     /// Returns a source-specific fix to include in the engine's warning about a symptom. Not a
     /// stable API. Default: `None`.
     #[doc(hidden)]
@@ -166,63 +139,25 @@ pub trait Source: Send {
         None
     }
 
-    /// The name of the option that would let this source store metadata, if it is not set. The
-    /// engine's warning about redelivered messages mentions this option. Default: `None`.
-    fn metadata_option(&self) -> Option<&'static str> {
-        None
-    }
-
-    /// Returns the offset that the queue's next message will get. Some sources subtract gaps from
-    /// the [`EndOffset`](crate::EndOffset) that they report, so that lag counts only messages. Such
-    /// a source must implement this method, which must not block. Default: `None`, which means that
-    /// the reported end is the real end offset.
-    fn end_position(&self, _queue: QueueId) -> Option<Position> {
-        None
-    }
-
-    /// Returns the oldest offset that the broker retains in an assigned queue, as last reported.
-    /// The engine warns when this offset approaches a blocked message, so keep the value current
-    /// for a paused queue too. This method must not block. Default: `None`, which means unknown.
-    fn begin_position(&self, _queue: QueueId) -> Option<Position> {
-        None
-    }
-
-    /// For a source that delays messages: an estimate of the first offset that is not due yet. It
-    /// only affects metrics, and must not block. Default: `None`, every message is due.
-    fn due_position(&self, _queue: QueueId) -> Option<Position> {
-        None
-    }
-
     /// The bytes fetched and discarded since the source was created. The engine calls this method
-    /// after each [`poll`](Self::poll). The method must not block. Default: zeros, for a source
-    /// that does not count.
-    fn traffic(&self) -> Traffic {
-        Traffic::default()
-    }
+    /// after each [`poll`](Self::poll). The method must not block. A source that does not count
+    /// returns zeros.
+    fn traffic(&self) -> Traffic;
 
-    /// Returns the interface to the broker's queue locks, if it has any. Default: `None`.
-    fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
-        None
-    }
+    /// Returns the interface to the broker's queue locks, if it has any.
+    fn locks(&mut self) -> Option<&mut dyn QueueLocks>;
 
     /// Returns the interface that commits a listener's outputs atomically with its offsets, if the
-    /// broker has transactions. Default: `None`.
-    fn transactions(&mut self) -> Option<&mut dyn Transactions> {
-        None
-    }
+    /// broker has transactions.
+    fn transactions(&mut self) -> Option<&mut dyn Transactions>;
 
     /// Returns the interface that stores a listener's outputs at least once, before their messages
     /// are committed. It is used only if the source has no [transactions](Self::transactions).
-    /// Default: `None`.
-    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
-        None
-    }
+    fn output_sink(&mut self) -> Option<&mut dyn OutputSink>;
 
     /// Returns an observer of listener calls, if the broker records which messages were consumed.
-    /// The engine calls this once, before the first poll. Default: `None`.
-    fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
-        None
-    }
+    /// The engine calls this once, before the first poll.
+    fn tracer(&self) -> Option<Arc<dyn MessageTracer>>;
 
     /// Waits up to `timeout` for pending commits, then leaves the group and closes connections.
     /// Appends the remaining events, especially commit results, to `events`.
@@ -268,9 +203,6 @@ impl<S: Source + ?Sized> Source for Box<S> {
     fn settle_start(&mut self, queue: QueueId, start: SeekTo) {
         (**self).settle_start(queue, start);
     }
-    fn default_start(&self) -> SeekTo {
-        (**self).default_start()
-    }
     fn default_order(&self) -> Option<Arc<dyn DefaultOrder>> {
         (**self).default_order()
     }
@@ -283,9 +215,6 @@ impl<S: Source + ?Sized> Source for Box<S> {
     fn revoke_time(&mut self, wanted: Duration) -> Duration {
         (**self).revoke_time(wanted)
     }
-    fn revoke_time_max(&self) -> Option<(Duration, &'static str)> {
-        (**self).revoke_time_max()
-    }
     fn release(&mut self, queue: QueueId) {
         (**self).release(queue);
     }
@@ -295,33 +224,10 @@ impl<S: Source + ?Sized> Source for Box<S> {
     fn recycle(&mut self, emptied: Vec<Message>) {
         (**self).recycle(emptied);
     }
-    fn metadata_max(&self) -> usize {
-        (**self).metadata_max()
-    }
-
-    fn final_metadata_max(&self) -> usize {
-        (**self).final_metadata_max()
-    }
-
     fn advice(&self, symptom: crate::advice::Symptom) -> Option<&'static str> {
         (**self).advice(symptom)
     }
 
-    fn metadata_option(&self) -> Option<&'static str> {
-        (**self).metadata_option()
-    }
-
-    fn end_position(&self, queue: QueueId) -> Option<Position> {
-        (**self).end_position(queue)
-    }
-
-    fn due_position(&self, queue: QueueId) -> Option<Position> {
-        (**self).due_position(queue)
-    }
-
-    fn begin_position(&self, queue: QueueId) -> Option<Position> {
-        (**self).begin_position(queue)
-    }
     fn traffic(&self) -> Traffic {
         (**self).traffic()
     }
@@ -343,6 +249,14 @@ impl<S: Source + ?Sized> Source for Box<S> {
         events: &mut Vec<SourceEvent>,
     ) -> Result<(), SourceError> {
         (**self).close(timeout, events)
+    }
+
+    fn info(&self) -> SourceInfo {
+        (**self).info()
+    }
+
+    fn queue_info(&self, queue: QueueId) -> QueueInfo {
+        (**self).queue_info(queue)
     }
 }
 

@@ -25,8 +25,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use keylane_source::{
-    Commit, Committed, EndOffset, Fetch, FetchLimits, Message, Offset, Position, QueueId, SeekTo,
-    Source, SourceError, SourceEvent, SourceWaker,
+    Commit, Committed, DefaultOrder, EndOffset, Fetch, FetchLimits, Message, MessageTracer, Offset,
+    OutputSink, Position, QueueId, QueueInfo, QueueLocks, SeekTo, Source, SourceError, SourceEvent,
+    SourceInfo, SourceStatus, SourceWaker, Traffic, Transactions,
 };
 
 /// A scheduled message. Its payload is its number, as eight little-endian bytes.
@@ -211,6 +212,50 @@ impl Source for Arrivals {
     fn close(&mut self, _: Duration, events: &mut Vec<SourceEvent>) -> Result<(), SourceError> {
         events.append(&mut self.answers);
         Ok(())
+    }
+
+    fn info(&self) -> SourceInfo {
+        SourceInfo::default()
+    }
+
+    fn queue_info(&self, _: QueueId) -> QueueInfo {
+        QueueInfo::default()
+    }
+
+    fn default_order(&self) -> Option<Arc<dyn DefaultOrder>> {
+        None
+    }
+
+    fn confirm_end(&mut self) -> Result<bool, SourceError> {
+        Ok(true)
+    }
+
+    fn status(&self) -> SourceStatus {
+        SourceStatus::Working
+    }
+
+    fn revoke_time(&mut self, wanted: Duration) -> Duration {
+        wanted
+    }
+
+    fn traffic(&self) -> Traffic {
+        Traffic::default()
+    }
+
+    fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
+        None
+    }
+
+    fn transactions(&mut self) -> Option<&mut dyn Transactions> {
+        None
+    }
+
+    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
+        None
+    }
+
+    fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
+        None
     }
 }
 

@@ -12,8 +12,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use keylane_source::{
-    Commit, Committed, Emptied, EndOffset, Fetch, FetchLimits, Message, Offset, Position, QueueId,
-    ResetCause, SeekTo, Source, SourceError, SourceEvent, SourceWaker, Watermark,
+    Commit, Committed, DefaultOrder, Emptied, EndOffset, Fetch, FetchLimits, Message,
+    MessageTracer, Offset, OutputSink, Position, QueueId, QueueInfo, QueueLocks, ResetCause,
+    SeekTo, Source, SourceError, SourceEvent, SourceInfo, SourceStatus, SourceWaker, Traffic,
+    Transactions, Watermark,
 };
 use parking_lot::{Condvar, Mutex};
 
@@ -471,5 +473,49 @@ impl Source for MemorySource {
         events.append(&mut self.told);
         self.ready.clear();
         Ok(())
+    }
+
+    fn info(&self) -> SourceInfo {
+        SourceInfo::default()
+    }
+
+    fn queue_info(&self, _: QueueId) -> QueueInfo {
+        QueueInfo::default()
+    }
+
+    fn default_order(&self) -> Option<Arc<dyn DefaultOrder>> {
+        None
+    }
+
+    fn confirm_end(&mut self) -> Result<bool, SourceError> {
+        Ok(true)
+    }
+
+    fn status(&self) -> SourceStatus {
+        SourceStatus::Working
+    }
+
+    fn revoke_time(&mut self, wanted: Duration) -> Duration {
+        wanted
+    }
+
+    fn traffic(&self) -> Traffic {
+        Traffic::default()
+    }
+
+    fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
+        None
+    }
+
+    fn transactions(&mut self) -> Option<&mut dyn Transactions> {
+        None
+    }
+
+    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
+        None
+    }
+
+    fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
+        None
     }
 }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keylane_source::{
-    Commit, FetchLimits, Message, MessageTracer, Output, OutputBatch, OutputSink, Position,
-    QueueId, QueueLocks, SeekTo, Source, SourceError, SourceEvent, SourceStatus, SourceWaker,
-    Transactions, Unsent,
+    Commit, DefaultOrder, FetchLimits, Message, MessageTracer, Output, OutputBatch, OutputSink,
+    QueueId, QueueInfo, QueueLocks, SeekTo, Source, SourceError, SourceEvent, SourceInfo,
+    SourceStatus, SourceWaker, Traffic, Transactions, Unsent,
 };
 use parking_lot::Mutex;
 
@@ -195,11 +195,7 @@ impl<S: Source> Source for Storing<S> {
         self.source.settle_start(queue, start);
     }
 
-    fn default_start(&self) -> SeekTo {
-        self.source.default_start()
-    }
-
-    fn default_order(&self) -> Option<Arc<dyn keylane_source::DefaultOrder>> {
+    fn default_order(&self) -> Option<Arc<dyn DefaultOrder>> {
         self.source.default_order()
     }
 
@@ -215,10 +211,6 @@ impl<S: Source> Source for Storing<S> {
         self.source.revoke_time(wanted)
     }
 
-    fn revoke_time_max(&self) -> Option<(Duration, &'static str)> {
-        self.source.revoke_time_max()
-    }
-
     fn release(&mut self, queue: QueueId) {
         self.source.release(queue);
     }
@@ -231,36 +223,12 @@ impl<S: Source> Source for Storing<S> {
         self.source.recycle(emptied);
     }
 
-    fn metadata_max(&self) -> usize {
-        self.source.metadata_max()
-    }
-
-    fn final_metadata_max(&self) -> usize {
-        self.source.final_metadata_max()
-    }
-
     fn advice(&self, symptom: keylane_source::advice::Symptom) -> Option<&'static str> {
         self.source.advice(symptom)
     }
 
-    fn metadata_option(&self) -> Option<&'static str> {
-        self.source.metadata_option()
-    }
-
-    fn due_position(&self, queue: QueueId) -> Option<Position> {
-        self.source.due_position(queue)
-    }
-
-    fn begin_position(&self, queue: QueueId) -> Option<Position> {
-        self.source.begin_position(queue)
-    }
-
-    fn traffic(&self) -> keylane_source::Traffic {
+    fn traffic(&self) -> Traffic {
         self.source.traffic()
-    }
-
-    fn end_position(&self, queue: QueueId) -> Option<Position> {
-        self.source.end_position(queue)
     }
 
     fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
@@ -288,5 +256,13 @@ impl<S: Source> Source for Storing<S> {
         let closed = self.source.close(timeout, events);
         self.settle(events, before);
         closed
+    }
+
+    fn info(&self) -> SourceInfo {
+        self.source.info()
+    }
+
+    fn queue_info(&self, queue: QueueId) -> QueueInfo {
+        self.source.queue_info(queue)
     }
 }

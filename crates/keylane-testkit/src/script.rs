@@ -30,8 +30,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use keylane_source::{
-    Commit, FetchLimits, LockTag, Message, QueueId, QueueLocks, SeekTo, Source, SourceError,
-    SourceEvent, SourceStatus, SourceWaker,
+    Commit, DefaultOrder, FetchLimits, LockTag, Message, MessageTracer, OutputSink, QueueId,
+    QueueInfo, QueueLocks, SeekTo, Source, SourceError, SourceEvent, SourceInfo, SourceStatus,
+    SourceWaker, Traffic, Transactions,
 };
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
@@ -193,16 +194,8 @@ impl Source for ScriptedSource {
         });
     }
 
-    fn begin_position(&self, queue: QueueId) -> Option<keylane_source::Position> {
-        Some(self.member.shared.state.lock().queue(queue).begin)
-    }
-
-    fn default_order(&self) -> Option<Arc<dyn keylane_source::DefaultOrder>> {
+    fn default_order(&self) -> Option<Arc<dyn DefaultOrder>> {
         self.member.shared.state.lock().default_order.as_ref().map(|order| Arc::clone(&order.0))
-    }
-
-    fn metadata_max(&self) -> usize {
-        self.member.shared.state.lock().metadata_max
     }
 
     fn waker(&self) -> SourceWaker {
@@ -253,6 +246,38 @@ impl Source for ScriptedSource {
                 commit.watermark
             ))),
         }
+    }
+
+    fn info(&self) -> SourceInfo {
+        let mut info = SourceInfo::default();
+        info.metadata_max = self.member.shared.state.lock().metadata_max;
+        info
+    }
+
+    fn queue_info(&self, queue: QueueId) -> QueueInfo {
+        let mut info = QueueInfo::default();
+        info.begin = Some(self.member.shared.state.lock().queue(queue).begin);
+        info
+    }
+
+    fn revoke_time(&mut self, wanted: Duration) -> Duration {
+        wanted
+    }
+
+    fn traffic(&self) -> Traffic {
+        Traffic::default()
+    }
+
+    fn transactions(&mut self) -> Option<&mut dyn Transactions> {
+        None
+    }
+
+    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
+        None
+    }
+
+    fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
+        None
     }
 }
 

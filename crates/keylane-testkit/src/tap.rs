@@ -45,8 +45,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keylane_source::{
-    Commit, FetchLimits, LockTag, Message, Output, OutputCheck, QueueId, QueueLocks, SeekTo,
-    Source, SourceError, SourceEvent, SourceStatus, SourceWaker, Transactions,
+    Commit, DefaultOrder, FetchLimits, LockTag, Message, MessageTracer, Output, OutputCheck,
+    OutputSink, QueueId, QueueInfo, QueueLocks, SeekTo, Source, SourceError, SourceEvent,
+    SourceInfo, SourceStatus, SourceWaker, Traffic, Transactions,
 };
 
 #[cfg(test)]
@@ -108,9 +109,9 @@ pub trait Tap: Send {
         source.commit(commit);
     }
 
-    /// Intercepts [`Source::metadata_max`].
+    /// Intercepts [`SourceInfo::metadata_max`](keylane_source::SourceInfo::metadata_max).
     fn metadata_max(&self, source: &dyn Source) -> usize {
-        source.metadata_max()
+        source.info().metadata_max
     }
 
     /// Intercepts [`Source::look_up_committed`].
@@ -227,11 +228,7 @@ impl<S: Source, T: Tap> Source for Tapped<S, T> {
         self.0.tap.settle_start(&mut self.0.source, queue, start);
     }
 
-    fn default_start(&self) -> SeekTo {
-        self.0.source.default_start()
-    }
-
-    fn default_order(&self) -> Option<Arc<dyn keylane_source::DefaultOrder>> {
+    fn default_order(&self) -> Option<Arc<dyn DefaultOrder>> {
         self.0.source.default_order()
     }
 
@@ -247,51 +244,20 @@ impl<S: Source, T: Tap> Source for Tapped<S, T> {
         self.0.source.revoke_time(wanted)
     }
 
-    fn revoke_time_max(&self) -> Option<(Duration, &'static str)> {
-        self.0.source.revoke_time_max()
-    }
-
     fn release(&mut self, queue: QueueId) {
         self.0.tap.release(&mut self.0.source, queue);
     }
 
-    fn end_position(&self, queue: QueueId) -> Option<keylane_source::Position> {
-        self.0.source.end_position(queue)
-    }
-
-    fn due_position(&self, queue: QueueId) -> Option<keylane_source::Position> {
-        self.0.source.due_position(queue)
-    }
-
-    fn begin_position(&self, queue: QueueId) -> Option<keylane_source::Position> {
-        self.0.source.begin_position(queue)
-    }
-
-    fn traffic(&self) -> keylane_source::Traffic {
+    fn traffic(&self) -> Traffic {
         self.0.source.traffic()
     }
 
-    fn tracer(&self) -> Option<Arc<dyn keylane_source::MessageTracer>> {
+    fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
         self.0.source.tracer()
-    }
-
-    fn metadata_max(&self) -> usize {
-        self.0.tap.metadata_max(&self.0.source)
-    }
-
-    /// A tap that changes the limit changes it for all commits.
-    fn final_metadata_max(&self) -> usize {
-        let limit = self.metadata_max();
-        let source = &self.0.source;
-        if limit == source.metadata_max() { source.final_metadata_max() } else { limit }
     }
 
     fn advice(&self, symptom: keylane_source::advice::Symptom) -> Option<&'static str> {
         self.0.source.advice(symptom)
-    }
-
-    fn metadata_option(&self) -> Option<&'static str> {
-        self.0.source.metadata_option()
     }
 
     fn waker(&self) -> SourceWaker {
@@ -312,7 +278,7 @@ impl<S: Source, T: Tap> Source for Tapped<S, T> {
         Some(&mut self.0)
     }
 
-    fn output_sink(&mut self) -> Option<&mut dyn keylane_source::OutputSink> {
+    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
         self.0.source.output_sink()
     }
 
@@ -326,6 +292,21 @@ impl<S: Source, T: Tap> Source for Tapped<S, T> {
         self.0.show(&events[before..]);
         self.0.tap.closed();
         closed
+    }
+
+    fn info(&self) -> SourceInfo {
+        let mut info = self.0.source.info();
+        let limit = self.0.tap.metadata_max(&self.0.source);
+        // A tap that changes the limit changes it for all commits.
+        if limit != info.metadata_max {
+            info.metadata_max = limit;
+            info.final_metadata_max = None;
+        }
+        info
+    }
+
+    fn queue_info(&self, queue: QueueId) -> QueueInfo {
+        self.0.source.queue_info(queue)
     }
 }
 

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use keylane_source::hold_back::{HoldBack, translate_reset};
 use keylane_source::{
-    Commit, DeadLetter, Fetch, FetchLimits, Message, MessageTracer, Position, QueueId, QueueLocks,
-    SeekTo, Source, SourceError, SourceEvent, SourceStatus, SourceWaker, Transactions,
+    Commit, DeadLetter, DefaultOrder, Fetch, FetchLimits, Message, MessageTracer, OutputSink,
+    Position, QueueId, QueueInfo, QueueLocks, SeekTo, Source, SourceError, SourceEvent, SourceInfo,
+    SourceStatus, SourceWaker, Traffic, Transactions,
 };
 
 use crate::time::Clock;
@@ -229,11 +230,7 @@ impl<S: Source> Source for Delayed<S> {
         self.source.settle_start(queue, start);
     }
 
-    fn default_start(&self) -> SeekTo {
-        self.source.default_start()
-    }
-
-    fn default_order(&self) -> Option<Arc<dyn keylane_source::DefaultOrder>> {
+    fn default_order(&self) -> Option<Arc<dyn DefaultOrder>> {
         self.source.default_order()
     }
 
@@ -249,10 +246,6 @@ impl<S: Source> Source for Delayed<S> {
         self.source.revoke_time(wanted)
     }
 
-    fn revoke_time_max(&self) -> Option<(Duration, &'static str)> {
-        self.source.revoke_time_max()
-    }
-
     fn release(&mut self, queue: QueueId) {
         self.queues.remove(&queue);
         self.source.release(queue);
@@ -266,24 +259,7 @@ impl<S: Source> Source for Delayed<S> {
         self.source.recycle(emptied);
     }
 
-    fn end_position(&self, queue: QueueId) -> Option<Position> {
-        self.source.end_position(queue)
-    }
-
-    fn due_position(&self, queue: QueueId) -> Option<Position> {
-        let now = Clock.unix();
-        let own = self.queues.get(&queue).and_then(|held| match held.messages.first() {
-            Some((due, next)) if *due > now => Some(next.offset().into()),
-            _ => Position::new(held.schedule.first_not_due(now)?),
-        });
-        own.into_iter().chain(self.source.due_position(queue)).min()
-    }
-
-    fn begin_position(&self, queue: QueueId) -> Option<Position> {
-        self.source.begin_position(queue)
-    }
-
-    fn traffic(&self) -> keylane_source::Traffic {
+    fn traffic(&self) -> Traffic {
         self.source.traffic()
     }
 
@@ -291,20 +267,8 @@ impl<S: Source> Source for Delayed<S> {
         self.source.tracer()
     }
 
-    fn metadata_max(&self) -> usize {
-        self.source.metadata_max()
-    }
-
-    fn final_metadata_max(&self) -> usize {
-        self.source.final_metadata_max()
-    }
-
     fn advice(&self, symptom: keylane_source::advice::Symptom) -> Option<&'static str> {
         self.source.advice(symptom)
-    }
-
-    fn metadata_option(&self) -> Option<&'static str> {
-        self.source.metadata_option()
     }
 
     fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
@@ -315,7 +279,7 @@ impl<S: Source> Source for Delayed<S> {
         self.source.transactions()
     }
 
-    fn output_sink(&mut self) -> Option<&mut dyn keylane_source::OutputSink> {
+    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
         self.source.output_sink()
     }
 
@@ -325,5 +289,22 @@ impl<S: Source> Source for Delayed<S> {
         events: &mut Vec<SourceEvent>,
     ) -> Result<(), SourceError> {
         self.source.close(timeout, events)
+    }
+
+    fn info(&self) -> SourceInfo {
+        self.source.info()
+    }
+
+    fn queue_info(&self, queue: QueueId) -> QueueInfo {
+        let mut info = self.source.queue_info(queue);
+        info.due = {
+            let now = Clock.unix();
+            let own = self.queues.get(&queue).and_then(|held| match held.messages.first() {
+                Some((due, next)) if *due > now => Some(next.offset().into()),
+                _ => Position::new(held.schedule.first_not_due(now)?),
+            });
+            own.into_iter().chain(info.due).min()
+        };
+        info
     }
 }

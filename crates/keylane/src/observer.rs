@@ -37,25 +37,33 @@ pub enum Event {
     /// The consumer is ready: [`Health::ready`](crate::Health::ready) has become true.
     Ready,
     /// The consumer is no longer ready, for this reason.
+    #[non_exhaustive]
     NotReady { why: &'static str },
     /// The consumer starts to read a queue. `position` is `None` if the source resolves it: to the
     /// first message, the end, or a time.
+    #[non_exhaustive]
     Started { queue: QueueId, epoch: u64, position: Option<Position> },
     /// The lookup of a queue's committed offset failed; it will be retried.
+    #[non_exhaustive]
     LookUpFailed { queue: QueueId, error: SourceError, failures: u32, again_in: Duration },
     /// An assigned queue has waited longer than `stall_after` for its lock or its committed offset.
     /// The event is repeated while the queue waits.
+    #[non_exhaustive]
     NotRead { queue: QueueId, waits_for: &'static str, waiting: Duration },
     /// Another member holds the queue's lock, or the lock request failed.
+    #[non_exhaustive]
     LockRefused { queue: QueueId, error: Option<SourceError> },
     /// A queue's lock or membership lease is gone: nothing more is delivered from it.
+    #[non_exhaustive]
     LockLost { queue: QueueId },
     /// A rebalance is revoking a queue. The queue is levelled, and its running calls and hooks are
     /// awaited.
+    #[non_exhaustive]
     Revoking { queue: QueueId },
     /// A queue was revoked. Everything below `watermark` is finished; `committed` is lower if the
     /// last commit timed out. `unfinished` counts the fetched messages that are redelivered to the
     /// next owner.
+    #[non_exhaustive]
     Revoked {
         queue: QueueId,
         watermark: Option<Watermark>,
@@ -64,17 +72,23 @@ pub enum Event {
     },
     /// This call was still running when a revocation, a queue's pause or a seek stopped waiting for
     /// it. Its result is ignored, and it may overlap with the queue's next owner.
+    #[non_exhaustive]
     RevokeTimedOut { queue: QueueId, shard: usize, offset: Offset, key: ShownKey },
     /// A queue was lost without a final commit; see [`Revoked`](Self::Revoked) for `unfinished`.
+    #[non_exhaustive]
     Lost { queue: QueueId, unfinished: u64 },
     /// A queue's position was reset, which ends its epoch.
+    #[non_exhaustive]
     Reset { queue: QueueId, cause: ResetCause },
     /// A fatal error on one queue; the others continue.
+    #[non_exhaustive]
     QueueFailed { queue: QueueId, error: SourceError },
     /// A transient error on one queue.
+    #[non_exhaustive]
     QueueTrouble { queue: QueueId, error: SourceError },
     /// This message stalls its queue. `lag` is the number of later messages, if known. The event is
     /// repeated while the stall lasts.
+    #[non_exhaustive]
     Held {
         queue: QueueId,
         by: HeldBy,
@@ -84,6 +98,7 @@ pub enum Event {
         lasting: Duration,
     },
     /// A listener call failed; the message's lane waits.
+    #[non_exhaustive]
     Failed {
         queue: QueueId,
         offset: Offset,
@@ -96,13 +111,17 @@ pub enum Event {
     },
     /// A batch failed as a whole. Unless the circuit breaker is open, it is retried in smaller
     /// batches, or one by one if it has at most 32 messages.
+    #[non_exhaustive]
     BatchFailed { shard: usize, messages: usize, error: String, panicked: bool },
     /// A message was skipped and counts as finished.
+    #[non_exhaustive]
     Skipped { queue: QueueId, offset: Offset, key: ShownKey, attempts: u32, reason: String },
     /// A message is in the dead-letter sink.
+    #[non_exhaustive]
     DeadLettered { queue: QueueId, offset: Offset, key: ShownKey, attempts: u32, reason: String },
     /// The sink failed to store a dead letter. A transient error is retried; otherwise
     /// `refused_letters` applies.
+    #[non_exhaustive]
     DeadLetterFailed {
         queue: QueueId,
         offset: Offset,
@@ -111,34 +130,46 @@ pub enum Event {
         again_in: Option<Duration>,
     },
     /// A listener call (or a ticket) has been running for longer than the option `stall_after`.
+    #[non_exhaustive]
     Stalled { queue: QueueId, offset: Offset, key: ShownKey, shard: usize, running_for: Duration },
     /// A listener's factory or one of its hooks has been running for longer than the option
     /// `stall_after`. Its shard's thread waits for it.
+    #[non_exhaustive]
     HookStalled { what: &'static str, shard: usize, running_for: Duration },
     /// A commit failed or timed out, and will be retried.
+    #[non_exhaustive]
     CommitFailed { queue: QueueId, watermark: Watermark, error: SourceError, failures: u32 },
     /// This queue's commits succeed again.
+    #[non_exhaustive]
     CommitRecovered { queue: QueueId, watermark: Watermark },
     /// The broker is unavailable or rejects this client. The event is repeated while the problem
     /// lasts.
+    #[non_exhaustive]
     SourceTrouble { error: SourceError, lasting: Duration },
     /// The source has recovered.
+    #[non_exhaustive]
     SourceRecovered { lasted: Duration },
     /// This member awaits its assignment. The event is repeated while the member waits.
+    #[non_exhaustive]
     Joining { lasting: Duration },
     /// This member has joined its group, but other members have all queues.
     Idle,
     /// Counts, per queue, the messages that finished after their epoch ended and will be
     /// redelivered. Reported at most once per second.
+    #[non_exhaustive]
     StaleCompletions { queues: Vec<(QueueId, u64)> },
     /// The listener's factory failed or panicked. It is retried after a backoff, while the shard's
     /// messages wait.
+    #[non_exhaustive]
     NoListener { shard: usize, error: String, failures: u32, again_in: Duration },
     /// A listener's hook or destructor panicked. An observer's panic is only logged.
+    #[non_exhaustive]
     HookPanicked { what: &'static str, error: String },
     /// The consumer is stopping, for this reason.
+    #[non_exhaustive]
     Stopping { reason: String },
     /// The consumer has stopped. Like the log, `summary` omits keys by default.
+    #[non_exhaustive]
     Stopped { summary: String },
     /// A cancelled call failed. No attempt is used up, and the message is redelivered.
     #[non_exhaustive]

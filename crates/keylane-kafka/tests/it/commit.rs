@@ -280,13 +280,13 @@ fn metadata_that_is_too_long_halves_the_limit_once_for_all_partitions() {
     member.source.commit(commit(queue(1), 1, ""));
     member.until("both are answered", |m| m.results.len() == 2);
     // The source's own suffix has 32 characters.
-    assert_eq!(member.source.metadata_max(), 2_032 / 2 - 32);
+    assert_eq!(member.source.info().metadata_max, 2_032 / 2 - 32);
 
     // A broker that refuses even the suffix gets no metadata.
     cluster.fail(RDKafkaApiKey::OffsetCommit, &[refused]);
     member.commit(commit(queue(0), 1, "")).unwrap_err();
     member.commit(commit(queue(0), 1, "")).unwrap();
-    assert_eq!(member.source.metadata_max(), 0);
+    assert_eq!(member.source.info().metadata_max, 0);
 }
 
 #[test]

@@ -78,8 +78,8 @@ fn the_first_offset_is_looked_up_on_demand() {
     let cluster = Cluster::new(1);
     cluster.fill(0, 0..10);
     let mut member = Member::joined(cluster.source(), 1);
-    assert_eq!(member.source.begin_position(queue(0)), None);
-    member.until("the lookup", |it| it.source.begin_position(queue(0)) == Some(position(0)));
+    assert_eq!(member.source.queue_info(queue(0)).begin, None);
+    member.until("the lookup", |it| it.source.queue_info(queue(0)).begin == Some(position(0)));
 }
 
 #[test]
@@ -88,7 +88,7 @@ fn the_first_offset_of_a_paused_partition_follows_retention() {
     broker.fill(0, 0..10);
     let (mut member, queue) = (Member::joined(broker.source(), 1), broker.queue(0));
     member.source.pause(queue);
-    member.until("the lookup", |it| it.source.begin_position(queue) == Some(position(0)));
+    member.until("the lookup", |it| it.source.queue_info(queue).begin == Some(position(0)));
     broker.delete_before(0, 7);
-    member.until("the refresh", |it| it.source.begin_position(queue) == Some(position(7)));
+    member.until("the refresh", |it| it.source.queue_info(queue).begin == Some(position(7)));
 }

@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use keylane_source::{
-    Commit, FetchLimits, Message, Position, QueueId, SeekTo, Source, SourceError, SourceEvent,
-    SourceStatus, SourceWaker,
+    Commit, DefaultOrder, FetchLimits, Message, MessageTracer, OutputSink, QueueId, QueueInfo,
+    QueueLocks, SeekTo, Source, SourceError, SourceEvent, SourceInfo, SourceStatus, SourceWaker,
+    Traffic, Transactions,
 };
 
 use super::{LogSource, METADATA_BYTES_MAX};
@@ -131,25 +132,13 @@ impl Source for LogTopicsSource {
         self.source_of(queue).release(queue);
     }
 
-    fn end_position(&self, queue: QueueId) -> Option<Position> {
-        self.sources.iter().find_map(|source| source.end_position(queue))
-    }
-
-    fn begin_position(&self, queue: QueueId) -> Option<Position> {
-        self.sources.iter().find_map(|source| source.begin_position(queue))
-    }
-
-    fn metadata_max(&self) -> usize {
-        METADATA_BYTES_MAX
-    }
-
     fn waker(&self) -> SourceWaker {
         let inbox = Arc::clone(&self.inbox);
         SourceWaker::new(move || inbox.wake())
     }
 
     /// Always returns the same source, so that all outputs share one thread and its syncs.
-    fn output_sink(&mut self) -> Option<&mut dyn keylane_source::OutputSink> {
+    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
         let writer = self.sources.iter_mut().min_by_key(|source| source.topic.number)?;
         Some(writer)
     }
@@ -170,5 +159,44 @@ impl Source for LogTopicsSource {
             result = result.and(closed);
         }
         result
+    }
+
+    fn info(&self) -> SourceInfo {
+        let mut info = SourceInfo::default();
+        info.metadata_max = METADATA_BYTES_MAX;
+        info
+    }
+
+    fn queue_info(&self, queue: QueueId) -> QueueInfo {
+        let mut infos = self.sources.iter().map(|source| source.queue_info(queue));
+        infos.find(|info| info.end.is_some()).unwrap_or_default()
+    }
+
+    fn default_order(&self) -> Option<Arc<dyn DefaultOrder>> {
+        None
+    }
+
+    fn confirm_end(&mut self) -> Result<bool, SourceError> {
+        Ok(true)
+    }
+
+    fn revoke_time(&mut self, wanted: Duration) -> Duration {
+        wanted
+    }
+
+    fn traffic(&self) -> Traffic {
+        Traffic::default()
+    }
+
+    fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
+        None
+    }
+
+    fn transactions(&mut self) -> Option<&mut dyn Transactions> {
+        None
+    }
+
+    fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
+        None
     }
 }

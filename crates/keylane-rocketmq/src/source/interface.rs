@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 
 use keylane_source::advice::Symptom;
 use keylane_source::{
-    Commit, DefaultOrder, FetchLimits, MessageTracer, OutputSink, Position, QueueId, QueueLocks,
-    SeekTo, Source, SourceError, SourceEvent, SourceStatus, SourceWaker,
+    Commit, DefaultOrder, FetchLimits, MessageTracer, OutputSink, QueueId, QueueInfo, QueueLocks,
+    SeekTo, Source, SourceError, SourceEvent, SourceInfo, SourceStatus, SourceWaker, Traffic,
+    Transactions,
 };
 
 use super::handover::{FINAL_METADATA_MAX, Handover, METADATA_MAX};
@@ -95,18 +96,6 @@ impl Source for RocketMqSource {
         }
     }
 
-    /// Returns 0 while no metadata is stored. The engine then drains a revoked queue to a single
-    /// offset, and reports the messages that will be redelivered.
-    fn metadata_max(&self) -> usize {
-        let is_storing = self.member.config.state_topic.is_some()
-            && self.handover.as_deref().is_none_or(Handover::is_storing);
-        if is_storing { METADATA_MAX } else { 0 }
-    }
-
-    fn final_metadata_max(&self) -> usize {
-        if self.metadata_max() > 0 { FINAL_METADATA_MAX } else { 0 }
-    }
-
     fn advice(&self, symptom: Symptom) -> Option<&'static str> {
         // The engine asks for a key-related fix only if it orders messages by the source's keys.
         if matches!(symptom, Symptom::NoKeys) {
@@ -116,10 +105,6 @@ impl Source for RocketMqSource {
             return Some("while the state topic's broker is away, members keep their queues");
         }
         super::advice::advice(symptom)
-    }
-
-    fn metadata_option(&self) -> Option<&'static str> {
-        self.member.config.state_topic.is_none().then_some("Config::state_topic")
     }
 
     fn confirm_end(&mut self) -> Result<bool, SourceError> {
@@ -141,10 +126,6 @@ impl Source for RocketMqSource {
 
     fn waker(&self) -> SourceWaker {
         self.member.source_waker()
-    }
-
-    fn begin_position(&self, queue: QueueId) -> Option<Position> {
-        self.member.fetcher.first_offset(queue)
     }
 
     fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
@@ -174,5 +155,38 @@ impl Source for RocketMqSource {
             None => self.member.close(timeout, events),
         };
         closed.and(outputs.map_err(SourceError::from))
+    }
+
+    fn info(&self) -> SourceInfo {
+        let mut info = SourceInfo::default();
+        // Without room for metadata, the engine drains a revoked queue to a single offset, and reports the
+        // messages that will be redelivered.
+        if self.member.config.state_topic.is_some()
+            && self.handover.as_deref().is_none_or(Handover::is_storing)
+        {
+            info.metadata_max = METADATA_MAX;
+            info.final_metadata_max = Some(FINAL_METADATA_MAX);
+        }
+        info.metadata_option =
+            self.member.config.state_topic.is_none().then_some("Config::state_topic");
+        info
+    }
+
+    fn queue_info(&self, queue: QueueId) -> QueueInfo {
+        let mut info = QueueInfo::default();
+        info.begin = self.member.fetcher.first_offset(queue);
+        info
+    }
+
+    fn revoke_time(&mut self, wanted: Duration) -> Duration {
+        wanted
+    }
+
+    fn traffic(&self) -> Traffic {
+        Traffic::default()
+    }
+
+    fn transactions(&mut self) -> Option<&mut dyn Transactions> {
+        None
     }
 }

@@ -154,12 +154,12 @@ fn the_first_offset_of_a_paused_queue_follows_retention() {
     put_all(&cluster, 8);
     let mut member = Member::reading(config(&cluster), &[queue]);
     member.read(8);
-    assert_eq!(member.source.begin_position(queue), Some(at(0)));
+    assert_eq!(member.source.queue_info(queue).begin, Some(at(0)));
     member.source.pause(queue);
     cluster.state().brokers.get_mut("a").unwrap().topics.get_mut("t").unwrap()[0].trim(5);
     // A new message ends the long poll.
     put_all(&cluster, 1);
-    member.until_so("it has moved", |it| it.source.begin_position(queue) == Some(at(5)));
+    member.until_so("it has moved", |it| it.source.queue_info(queue).begin == Some(at(5)));
 }
 
 #[test]

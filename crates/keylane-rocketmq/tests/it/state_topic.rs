@@ -206,14 +206,14 @@ fn the_engine_learns_when_nothing_is_stored() {
     cluster.topic("b", "state", 1);
     cluster.down("b");
     let mut member = Member::join(config.clone().state_topic("state"));
-    assert_eq!(member.source.metadata_option(), None);
+    assert_eq!(member.source.info().metadata_option, None);
     let plain = RocketMqSource::new(config.clone()).unwrap();
-    assert_eq!((plain.metadata_max(), plain.metadata_option()), (0, Some("Config::state_topic")));
+    assert_eq!((plain.info().metadata_max, plain.info().metadata_option), (0, Some("Config::state_topic")));
     let mut until_room = |room| {
         until_so("the room changes", || {
             let limits = FetchLimits { messages: 1, bytes: 1 };
             member.source.poll(limits, Duration::ZERO, &mut Vec::new()).unwrap();
-            member.source.metadata_max() == room
+            member.source.info().metadata_max == room
         });
     };
     until_room(0);

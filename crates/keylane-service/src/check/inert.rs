@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use keylane::source::{Commit, FetchLimits, Source, SourceError, SourceEvent, SourceWaker};
+use keylane::source::{
+    Commit, DefaultOrder, FetchLimits, MessageTracer, OutputSink, QueueInfo, QueueLocks, Source,
+    SourceError, SourceEvent, SourceInfo, SourceStatus, SourceWaker, Traffic, Transactions,
+};
 use keylane::{Ack, DeadLetter, DeadLetterSink, QueueId, SeekTo};
 
 pub(crate) struct Inert;
@@ -37,6 +40,54 @@ impl Source for Inert {
 
     fn close(&mut self, _: Duration, _: &mut Vec<SourceEvent>) -> Result<(), SourceError> {
         Ok(())
+    }
+
+    fn info(&self) -> SourceInfo {
+        SourceInfo::default()
+    }
+
+    fn queue_info(&self, _: QueueId) -> QueueInfo {
+        QueueInfo::default()
+    }
+
+    fn settle_start(&mut self, queue: QueueId, _: SeekTo) {
+        self.look_up_committed(queue);
+    }
+
+    fn default_order(&self) -> Option<std::sync::Arc<dyn DefaultOrder>> {
+        None
+    }
+
+    fn confirm_end(&mut self) -> Result<bool, SourceError> {
+        Ok(true)
+    }
+
+    fn status(&self) -> SourceStatus {
+        SourceStatus::Working
+    }
+
+    fn revoke_time(&mut self, wanted: Duration) -> Duration {
+        wanted
+    }
+
+    fn traffic(&self) -> Traffic {
+        Traffic::default()
+    }
+
+    fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
+        None
+    }
+
+    fn transactions(&mut self) -> Option<&mut dyn Transactions> {
+        None
+    }
+
+    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
+        None
+    }
+
+    fn tracer(&self) -> Option<std::sync::Arc<dyn MessageTracer>> {
+        None
     }
 }
 

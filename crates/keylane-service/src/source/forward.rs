@@ -16,10 +16,6 @@ macro_rules! forward_source {
             self.$source.settle_start(queue, start);
         }
 
-        fn default_start(&self) -> keylane::SeekTo {
-            self.$source.default_start()
-        }
-
         fn default_order(&self) -> Option<std::sync::Arc<dyn keylane::source::DefaultOrder>> {
             self.$source.default_order()
         }
@@ -36,10 +32,6 @@ macro_rules! forward_source {
             self.$source.revoke_time(wanted)
         }
 
-        fn revoke_time_max(&self) -> Option<(std::time::Duration, &'static str)> {
-            self.$source.revoke_time_max()
-        }
-
         fn waker(&self) -> keylane::source::SourceWaker {
             self.$source.waker()
         }
@@ -48,36 +40,12 @@ macro_rules! forward_source {
             self.$source.recycle(emptied);
         }
 
-        fn metadata_max(&self) -> usize {
-            self.$source.metadata_max()
-        }
-
-        fn final_metadata_max(&self) -> usize {
-            self.$source.final_metadata_max()
-        }
-
         fn advice(&self, symptom: keylane::source::advice::Symptom) -> Option<&'static str> {
             self.$source.advice(symptom)
         }
 
-        fn metadata_option(&self) -> Option<&'static str> {
-            self.$source.metadata_option()
-        }
-
-        fn due_position(&self, queue: keylane::QueueId) -> Option<keylane::Position> {
-            self.$source.due_position(queue)
-        }
-
-        fn begin_position(&self, queue: keylane::QueueId) -> Option<keylane::Position> {
-            self.$source.begin_position(queue)
-        }
-
         fn traffic(&self) -> keylane::source::Traffic {
             self.$source.traffic()
-        }
-
-        fn end_position(&self, queue: keylane::QueueId) -> Option<keylane::Position> {
-            self.$source.end_position(queue)
         }
 
         fn locks(&mut self) -> Option<&mut dyn keylane::source::QueueLocks> {
@@ -102,6 +70,14 @@ macro_rules! forward_source {
             events: &mut Vec<keylane::source::SourceEvent>,
         ) -> Result<(), keylane::source::SourceError> {
             self.$source.close(timeout, events)
+        }
+
+        fn info(&self) -> keylane::source::SourceInfo {
+            self.$source.info()
+        }
+
+        fn queue_info(&self, queue: keylane::QueueId) -> keylane::source::QueueInfo {
+            self.$source.queue_info(queue)
         }
     };
 }

@@ -9,10 +9,10 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use keylane::source::{
-    Commit, FetchLimits, MessageTracer, QueueLocks, Source, SourceError, SourceEvent, SourceStatus,
-    SourceWaker, Transactions,
+    Commit, DefaultOrder, FetchLimits, MessageTracer, OutputSink, QueueInfo, QueueLocks, Source,
+    SourceError, SourceEvent, SourceInfo, SourceStatus, SourceWaker, Traffic, Transactions,
 };
-use keylane::{Consumer, Message, Position, QueueId, SeekTo};
+use keylane::{Consumer, Message, QueueId, SeekTo};
 use parking_lot::Mutex;
 
 /// While the gate is closed, a poll sleeps for at most this long, because the sleep cannot be
@@ -178,20 +178,8 @@ impl Source for Gated {
         self.gate.blocking_error.lock().clone().map_or(SourceStatus::Joining, SourceStatus::Trouble)
     }
 
-    fn metadata_max(&self) -> usize {
-        self.source.metadata_max()
-    }
-
-    fn final_metadata_max(&self) -> usize {
-        self.source.final_metadata_max()
-    }
-
     fn advice(&self, symptom: keylane::source::advice::Symptom) -> Option<&'static str> {
         self.source.advice(symptom)
-    }
-
-    fn metadata_option(&self) -> Option<&'static str> {
-        self.source.metadata_option().map(|option| self.metadata_setting.unwrap_or(option))
     }
 
     fn close(
@@ -214,20 +202,12 @@ impl Source for Gated {
         self.source.resume(queue);
     }
 
-    fn default_start(&self) -> SeekTo {
-        self.source.default_start()
-    }
-
-    fn default_order(&self) -> Option<Arc<dyn keylane::source::DefaultOrder>> {
+    fn default_order(&self) -> Option<Arc<dyn DefaultOrder>> {
         self.source.default_order()
     }
 
     fn revoke_time(&mut self, wanted: Duration) -> Duration {
         self.source.revoke_time(wanted)
-    }
-
-    fn revoke_time_max(&self) -> Option<(Duration, &'static str)> {
-        self.source.revoke_time_max()
     }
 
     fn waker(&self) -> SourceWaker {
@@ -238,20 +218,8 @@ impl Source for Gated {
         self.source.recycle(emptied);
     }
 
-    fn due_position(&self, queue: QueueId) -> Option<Position> {
-        self.source.due_position(queue)
-    }
-
-    fn begin_position(&self, queue: QueueId) -> Option<Position> {
-        self.source.begin_position(queue)
-    }
-
-    fn traffic(&self) -> keylane::source::Traffic {
+    fn traffic(&self) -> Traffic {
         self.source.traffic()
-    }
-
-    fn end_position(&self, queue: QueueId) -> Option<Position> {
-        self.source.end_position(queue)
     }
 
     fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
@@ -266,7 +234,18 @@ impl Source for Gated {
         self.source.transactions()
     }
 
-    fn output_sink(&mut self) -> Option<&mut dyn keylane::source::OutputSink> {
+    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
         self.source.output_sink()
+    }
+
+    fn info(&self) -> SourceInfo {
+        let mut info = self.source.info();
+        info.metadata_option =
+            info.metadata_option.map(|option| self.metadata_setting.unwrap_or(option));
+        info
+    }
+
+    fn queue_info(&self, queue: QueueId) -> QueueInfo {
+        self.source.queue_info(queue)
     }
 }

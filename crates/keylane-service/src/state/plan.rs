@@ -189,8 +189,8 @@ mod tests {
             let (source, _) = broker.open(settings).unwrap();
             let gate = Arc::new(Gate::new(source.waker()));
             let (source, _) = plan.start(source, gate).unwrap();
-            assert_eq!(source.metadata_option(), expected);
-            assert_eq!(source.metadata_max() > 0, expected.is_none());
+            assert_eq!(source.info().metadata_option, expected);
+            assert_eq!(source.info().metadata_max > 0, expected.is_none());
         }
     }
 }

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keylane_source::{
-    Commit, Committed, EndOffset, Fetch, FetchLimits, Position, QueueId, SeekTo, Source,
-    SourceError, SourceEvent, SourceWaker,
+    Commit, Committed, DefaultOrder, EndOffset, Fetch, FetchLimits, MessageTracer, OutputSink,
+    Position, QueueId, QueueInfo, QueueLocks, SeekTo, Source, SourceError, SourceEvent, SourceInfo,
+    SourceStatus, SourceWaker, Traffic, Transactions,
 };
 use parking_lot::Mutex;
 
@@ -263,11 +264,57 @@ impl Source for Connection {
         SourceWaker::new(|| ())
     }
 
-    fn metadata_max(&self) -> usize {
-        if self.scenario.has_metadata { METADATA_MAX } else { 0 }
-    }
-
     fn close(&mut self, _: Duration, _: &mut Vec<SourceEvent>) -> Result<(), SourceError> {
         Ok(())
+    }
+
+    fn info(&self) -> SourceInfo {
+        let mut info = SourceInfo::default();
+        info.metadata_max = if self.scenario.has_metadata { METADATA_MAX } else { 0 };
+        info
+    }
+
+    fn queue_info(&self, _: QueueId) -> QueueInfo {
+        QueueInfo::default()
+    }
+
+    fn settle_start(&mut self, queue: QueueId, _: SeekTo) {
+        self.look_up_committed(queue);
+    }
+
+    fn default_order(&self) -> Option<Arc<dyn DefaultOrder>> {
+        None
+    }
+
+    fn confirm_end(&mut self) -> Result<bool, SourceError> {
+        Ok(true)
+    }
+
+    fn status(&self) -> SourceStatus {
+        SourceStatus::Working
+    }
+
+    fn revoke_time(&mut self, wanted: Duration) -> Duration {
+        wanted
+    }
+
+    fn traffic(&self) -> Traffic {
+        Traffic::default()
+    }
+
+    fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
+        None
+    }
+
+    fn transactions(&mut self) -> Option<&mut dyn Transactions> {
+        None
+    }
+
+    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
+        None
+    }
+
+    fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
+        None
     }
 }

@@ -5,8 +5,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use keylane_source::{
-    Commit, Committed, EndOffset, Fetch, FetchLimits, Message, Position, QueueId, SeekTo, Source,
-    SourceError, SourceEvent, SourceWaker,
+    Commit, Committed, DefaultOrder, EndOffset, Fetch, FetchLimits, Message, MessageTracer,
+    OutputSink, Position, QueueId, QueueInfo, QueueLocks, SeekTo, Source, SourceError, SourceEvent,
+    SourceInfo, SourceStatus, SourceWaker, Traffic, Transactions,
 };
 use loom::thread;
 
@@ -82,12 +83,6 @@ impl ModelSource {
 }
 
 impl Source for ModelSource {
-    /// Supports commit metadata. Without metadata, a revocation would first finish all messages
-    /// below the highest started offset (levelling). That needs timers, which the models lack.
-    fn metadata_max(&self) -> usize {
-        4_096
-    }
-
     fn poll(
         &mut self,
         limits: FetchLimits,
@@ -155,5 +150,51 @@ impl Source for ModelSource {
     ) -> Result<(), SourceError> {
         events.extend(self.events.drain(..));
         Ok(())
+    }
+
+    fn info(&self) -> SourceInfo {
+        let mut info = SourceInfo::default();
+        info.metadata_max = 4_096;
+        info
+    }
+
+    fn queue_info(&self, _: QueueId) -> QueueInfo {
+        QueueInfo::default()
+    }
+
+    fn default_order(&self) -> Option<Arc<dyn DefaultOrder>> {
+        None
+    }
+
+    fn confirm_end(&mut self) -> Result<bool, SourceError> {
+        Ok(true)
+    }
+
+    fn status(&self) -> SourceStatus {
+        SourceStatus::Working
+    }
+
+    fn revoke_time(&mut self, wanted: Duration) -> Duration {
+        wanted
+    }
+
+    fn traffic(&self) -> Traffic {
+        Traffic::default()
+    }
+
+    fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
+        None
+    }
+
+    fn transactions(&mut self) -> Option<&mut dyn Transactions> {
+        None
+    }
+
+    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
+        None
+    }
+
+    fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
+        None
     }
 }

@@ -7,8 +7,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use keylane_source::{
-    Commit, EndOffset, Fetch, FetchLimits, LockReply, QueueId, QueueLocks, ResetCause, SeekTo,
-    Source, SourceError, SourceEvent, SourceStatus, SourceWaker, Transactions,
+    Commit, DefaultOrder, EndOffset, Fetch, FetchLimits, LockReply, MessageTracer, OutputSink,
+    QueueId, QueueInfo, QueueLocks, ResetCause, SeekTo, Source, SourceError, SourceEvent,
+    SourceInfo, SourceStatus, SourceWaker, Traffic, Transactions,
 };
 use keylane_testkit::guarantee::{Epoch, Event, Found, MemberId};
 
@@ -537,10 +538,6 @@ impl Source for SimSource {
         }
     }
 
-    fn metadata_max(&self) -> usize {
-        self.world.lock().plan.metadata_max
-    }
-
     fn waker(&self) -> SourceWaker {
         let woken = Arc::clone(&self.woken);
         SourceWaker::new(move || woken.store(true, Ordering::SeqCst))
@@ -578,6 +575,40 @@ impl Source for SimSource {
         let pause = world.latency();
         self.leave(world, pause);
         Ok(())
+    }
+
+    fn info(&self) -> SourceInfo {
+        let mut info = SourceInfo::default();
+        info.metadata_max = self.world.lock().plan.metadata_max;
+        info
+    }
+
+    fn queue_info(&self, _: QueueId) -> QueueInfo {
+        QueueInfo::default()
+    }
+
+    fn default_order(&self) -> Option<Arc<dyn DefaultOrder>> {
+        None
+    }
+
+    fn confirm_end(&mut self) -> Result<bool, SourceError> {
+        Ok(true)
+    }
+
+    fn revoke_time(&mut self, wanted: Duration) -> Duration {
+        wanted
+    }
+
+    fn traffic(&self) -> Traffic {
+        Traffic::default()
+    }
+
+    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
+        None
+    }
+
+    fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
+        None
     }
 }
 

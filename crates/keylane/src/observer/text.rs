@@ -322,3 +322,14 @@ fn shown(f: &mut impl Write, watermark: Option<Watermark>) -> fmt::Result {
         Some(watermark) => write!(f, "{watermark}"),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_queue_on_a_named_broker_loses_a_lock_and_not_a_lease() {
+        let queue = keylane_source::QueueId::on_broker("it", "a", 0);
+        assert_eq!(Event::LockLost { queue }.to_string(), format!("{queue}: lock lost"));
+    }
+}

@@ -73,7 +73,7 @@ impl Threads {
         factory: &Factory,
     ) -> Result<Self, Error> {
         if let Some(settings) = &config.isolate_crashes {
-            config.isolation = Isolation::open(settings, source.metadata_max())?;
+            config.isolation = Isolation::open(settings, source.info().metadata_max)?;
         }
         let config = Arc::new(config);
         let scratch = create_scratch(&config)?;

@@ -317,7 +317,7 @@ fn a_lost_session_with_many_calls_is_told_in_one_line() {
     eventually("all calls return", || consumer.metrics().stale_completions == CALLS);
     consumer.stop(SECOND).unwrap();
     let told = rig.events.all().into_iter().filter_map(|event| match event {
-        Event::StaleCompletions { queues } => Some(queues),
+        Event::StaleCompletions { queues, .. } => Some(queues),
         _ => None,
     });
     let told: Vec<_> = told.flatten().collect();

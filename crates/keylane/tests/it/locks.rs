@@ -118,8 +118,6 @@ fn a_lock_that_is_lost_while_a_call_runs_fences_the_queue_until_it_is_held_again
     rig.script.lose_lock(q(0));
     let lost = rig.events.wait_for("the loss", |event| matches!(event, Event::LockLost { .. }));
     assert_eq!(lost.to_string(), "it/0: calls are suspended, because its lease has ended");
-    let queue = keylane::QueueId::on_broker("it", "a", 0);
-    assert_eq!(Event::LockLost { queue }.to_string(), format!("{queue}: lock lost"));
     latch.open();
     eventually("the late end", || consumer.metrics().stale_completions == 1);
     assert_eq!(rig.offsets(q(0)), [0], "nothing begins without the lock");

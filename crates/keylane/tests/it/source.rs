@@ -193,6 +193,50 @@ impl Source for Bad {
     fn close(&mut self, _: Duration, _: &mut Vec<SourceEvent>) -> Result<(), SourceError> {
         Ok(())
     }
+
+    fn info(&self) -> keylane_source::SourceInfo {
+        keylane_source::SourceInfo::default()
+    }
+
+    fn queue_info(&self, _: QueueId) -> keylane_source::QueueInfo {
+        keylane_source::QueueInfo::default()
+    }
+
+    fn default_order(&self) -> Option<std::sync::Arc<dyn keylane_source::DefaultOrder>> {
+        None
+    }
+
+    fn confirm_end(&mut self) -> Result<bool, SourceError> {
+        Ok(true)
+    }
+
+    fn status(&self) -> keylane_source::SourceStatus {
+        keylane_source::SourceStatus::Working
+    }
+
+    fn revoke_time(&mut self, wanted: Duration) -> Duration {
+        wanted
+    }
+
+    fn traffic(&self) -> keylane_source::Traffic {
+        keylane_source::Traffic::default()
+    }
+
+    fn locks(&mut self) -> Option<&mut dyn keylane_source::QueueLocks> {
+        None
+    }
+
+    fn transactions(&mut self) -> Option<&mut dyn keylane_source::Transactions> {
+        None
+    }
+
+    fn output_sink(&mut self) -> Option<&mut dyn keylane_source::OutputSink> {
+        None
+    }
+
+    fn tracer(&self) -> Option<std::sync::Arc<dyn keylane_source::MessageTracer>> {
+        None
+    }
 }
 
 #[test]

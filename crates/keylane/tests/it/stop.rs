@@ -350,8 +350,12 @@ fn the_end_is_the_last_event() {
     rig.commit_round(q(0), "K");
     rig.stop(&consumer);
     let events = rig.events.all();
-    let [.., Event::Stopping { reason }, Event::NotReady { .. }, Event::Stopped { summary }] =
-        &events[..]
+    let [
+        ..,
+        Event::Stopping { reason, .. },
+        Event::NotReady { .. },
+        Event::Stopped { summary, .. },
+    ] = &events[..]
     else {
         panic!("{events:#?}")
     };

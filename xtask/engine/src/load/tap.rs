@@ -36,7 +36,7 @@ impl Tap for Pulls {
     /// is redelivered. Otherwise a resumed run could not distinguish a previously finished message
     /// from a lost message.
     fn metadata_max(&self, source: &dyn Source) -> usize {
-        if self.is_resumable { 0 } else { source.metadata_max() }
+        if self.is_resumable { 0 } else { source.info().metadata_max }
     }
 
     fn commit(&mut self, source: &mut dyn Source, mut commit: Commit) {

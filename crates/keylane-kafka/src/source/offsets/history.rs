@@ -177,12 +177,11 @@ impl History {
         ends.reached.is_some_and(is_short).then_some(lowest)
     }
 
-    /// Whether the log's end offset has been below `end` since the last seek. Returns `false` if
-    /// the log ended below a message that this member has read, because `check_end` handles that
-    /// truncation.
-    pub(crate) fn has_ended_below(&self, end: Position) -> bool {
+    /// Returns the log's lowest end offset since the last seek. Returns `None` if the log ended
+    /// below a message that this member has read, because `check_end` handles that truncation.
+    pub(crate) fn lowest_end(&self) -> Option<Position> {
         let Ends { lowest, read_before, .. } = self.ends;
-        lowest.is_some_and(|lowest| lowest < end) && lowest >= read_before
+        if lowest >= read_before { lowest } else { None }
     }
 
     /// Forgets the messages from `to` on.

@@ -2,60 +2,18 @@
 //! selects what the default of 0.1.7 does. The records name no stream, as in earlier releases.
 
 use keylane_rocketmq::KeyFrom;
-use keylane_source::{QueueLocks, SourceError, SourceWaker};
+use keylane_testkit::tap::Tap;
 
 use super::*;
 
 const PAIRS: u64 = 2_500;
 
-/// A source whose last commit has no more room than the others, as in earlier releases.
-struct SmallCommits(RocketMqSource);
+/// Leaves a queue's last commit no more room than the others, as any tap that changes the limit does.
+struct SmallCommits;
 
-impl Source for SmallCommits {
-    fn poll(
-        &mut self,
-        limits: FetchLimits,
-        wait: Duration,
-        events: &mut Vec<SourceEvent>,
-    ) -> Result<(), SourceError> {
-        self.0.poll(limits, wait, events)
-    }
-    fn seek(&mut self, queue: QueueId, to: SeekTo) {
-        self.0.seek(queue, to);
-    }
-    fn pause(&mut self, queue: QueueId) {
-        self.0.pause(queue);
-    }
-    fn resume(&mut self, queue: QueueId) {
-        self.0.resume(queue);
-    }
-    fn commit(&mut self, commit: Commit) {
-        self.0.commit(commit);
-    }
-    fn look_up_committed(&mut self, queue: QueueId) {
-        self.0.look_up_committed(queue);
-    }
-    fn release(&mut self, queue: QueueId) {
-        self.0.release(queue);
-    }
-    fn waker(&self) -> SourceWaker {
-        self.0.waker()
-    }
-    fn default_order(&self) -> Option<Arc<dyn keylane_source::DefaultOrder>> {
-        self.0.default_order()
-    }
-    fn metadata_max(&self) -> usize {
-        self.0.metadata_max()
-    }
-    fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
-        self.0.locks()
-    }
-    fn close(
-        &mut self,
-        timeout: Duration,
-        events: &mut Vec<SourceEvent>,
-    ) -> Result<(), SourceError> {
-        self.0.close(timeout, events)
+impl Tap for SmallCommits {
+    fn metadata_max(&self, source: &dyn Source) -> usize {
+        source.info().metadata_max.saturating_sub(1)
     }
 }
 
@@ -98,7 +56,8 @@ impl Backlog {
             offset if offset == last => Ok(sender.send(()).map(|()| Outcome::Done)?),
             _ => Ok(Outcome::Done),
         });
-        let builder = Consumer::builder(SmallCommits(RocketMqSource::new(config.clone()).unwrap()));
+        let builder =
+            Consumer::builder(SmallCommits.on(RocketMqSource::new(config.clone()).unwrap()));
         let member = builder.shards(1).in_flight_max(10_000).start(listener).unwrap();
         until_so("the last message is handled", || ended.try_recv().is_ok());
         assert!(member.stop(STOP).unwrap().all_committed());

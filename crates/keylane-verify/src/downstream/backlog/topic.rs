@@ -3,8 +3,9 @@
 use std::time::{Duration, Instant};
 
 use keylane_source::{
-    Commit, Committed, EndOffset, Fetch, FetchLimits, Message, Offset, Position, QueueId, SeekTo,
-    Source, SourceError, SourceEvent, SourceWaker,
+    Commit, Committed, DefaultOrder, EndOffset, Fetch, FetchLimits, Message, MessageTracer, Offset,
+    OutputSink, Position, QueueId, QueueInfo, QueueLocks, SeekTo, Source, SourceError, SourceEvent,
+    SourceInfo, SourceStatus, SourceWaker, Traffic, Transactions,
 };
 
 use crate::time::Clock;
@@ -152,15 +153,57 @@ impl Source for Topic {
         self.revoking -= 1;
     }
 
-    fn metadata_max(&self) -> usize {
-        self.metadata_max
-    }
-
     fn waker(&self) -> SourceWaker {
         SourceWaker::noop()
     }
 
     fn close(&mut self, _: Duration, _: &mut Vec<SourceEvent>) -> Result<(), SourceError> {
         Ok(())
+    }
+
+    fn info(&self) -> SourceInfo {
+        let mut info = SourceInfo::default();
+        info.metadata_max = self.metadata_max;
+        info
+    }
+
+    fn queue_info(&self, _: QueueId) -> QueueInfo {
+        QueueInfo::default()
+    }
+
+    fn default_order(&self) -> Option<std::sync::Arc<dyn DefaultOrder>> {
+        None
+    }
+
+    fn confirm_end(&mut self) -> Result<bool, SourceError> {
+        Ok(true)
+    }
+
+    fn status(&self) -> SourceStatus {
+        SourceStatus::Working
+    }
+
+    fn revoke_time(&mut self, wanted: Duration) -> Duration {
+        wanted
+    }
+
+    fn traffic(&self) -> Traffic {
+        Traffic::default()
+    }
+
+    fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
+        None
+    }
+
+    fn transactions(&mut self) -> Option<&mut dyn Transactions> {
+        None
+    }
+
+    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
+        None
+    }
+
+    fn tracer(&self) -> Option<std::sync::Arc<dyn MessageTracer>> {
+        None
     }
 }

@@ -244,7 +244,7 @@ impl Commits {
 
     fn report_truncation(&mut self, at: u64, characters: usize, cx: &StepContext<'_>) {
         let queue = self.queue;
-        let limit = cx.source.metadata_max().max(characters);
+        let limit = cx.source.info().metadata_max.max(characters);
         let truncation = self.truncation.get_or_insert(Condition::new(cx.now, Duration::ZERO));
         if let Some(from) = Position::new(at).filter(|_| limit > 0)
             && truncation.take_report(cx.now, REPORT_INTERVAL).is_some()

@@ -314,7 +314,7 @@ impl Queue {
         // `stop_at_end` needs a numeric position to recognize that an empty queue is at its end.
         let needs_position = cx.config.stop_at_end && starting.waits_for != WaitsFor::Start;
         let start = cx.config.start_from.map(SeekTo::from);
-        let start = start.unwrap_or_else(|| cx.source.default_start());
+        let start = start.unwrap_or_else(|| cx.source.info().default_start);
         match committed {
             Committed::At { watermark, metadata } => {
                 // Split off the crash mark, which leaves the list of finished messages.

@@ -283,7 +283,7 @@ impl SourceLoop {
             pace.begin_step();
         }
         if self.numbers.step == 1
-            && let Some(warning) = short_wait(source.revoke_time_max(), &self.config)
+            && let Some(warning) = short_wait(source.info().revoke_time_max, &self.config)
         {
             self.shared.reports.defer(warning);
         }

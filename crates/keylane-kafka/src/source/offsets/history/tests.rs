@@ -75,7 +75,10 @@ fn a_member_that_has_read_further_resets_once_it_reaches_the_lower_end() {
     history.on_end_looked_up(8, at(600));
     history.on_end_reached(at(400)); // A follower's.
     assert_eq!(history.check_end(|| at(400)), None);
-    assert!(!history.has_ended_below(at(1_100)), "the part below 600 is still valid");
+    assert!(
+        !history.lowest_end().is_some_and(|end| end < at(1_100)),
+        "the part below 600 is still valid"
+    );
     history.on_end_reached(at(600));
     assert_eq!(history.check_end(|| at(600)), Some(at(600)));
 }
@@ -92,7 +95,10 @@ fn an_end_is_lower_only_if_a_new_lookup_and_a_fetch_agree() {
             history.on_end_reached(at(600));
             let resets = history.check_end(|| at(fetched)).is_some();
             assert_eq!(resets, expected && metadata == "own");
-            assert_eq!(history.has_ended_below(at(1_100)), expected && metadata == "other");
+            assert_eq!(
+                history.lowest_end().is_some_and(|end| end < at(1_100)),
+                expected && metadata == "other"
+            );
         }
     }
     assert!(!reassigned("").awaits_lookup());

@@ -194,7 +194,7 @@ impl Queue {
         let EpochProgress { watermark, unfinished, .. } = self.progress();
         let (queue, committed) = (self.id, self.commits.committer().acknowledged());
         let Redelivered { messages, is_bound } = self.redelivered(cx.shards, cx.config);
-        let option = cx.source.metadata_option();
+        let option = cx.source.info().metadata_option;
         if messages > 0 {
             cx.report(Event::WillRedeliver { queue: Some(queue), messages, is_bound, option });
         }

@@ -123,7 +123,7 @@ impl Queue {
             reading.sought_from = sought_from;
             reading.inherit_outputs();
         } else if let Some(mut watermark) = watermark {
-            if cx.source.metadata_max() == 0 {
+            if cx.source.info().metadata_max == 0 {
                 // The source stores no commit metadata, so forget the finished messages above the
                 // watermark, as a rebalance would. After seeking back, the source would not notice
                 // if the log had been truncated and their offsets reused.

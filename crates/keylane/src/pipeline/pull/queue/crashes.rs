@@ -88,10 +88,10 @@ impl Queue {
     /// Returns how many characters of metadata the source stores with this queue's next commit.
     fn metadata_max(&self, cx: &StepContext<'_>) -> usize {
         let is_revoked = self.revocation.is_some() || matches!(self.state, State::Closing(_));
-        if is_revoked || cx.is_stopping {
-            cx.source.final_metadata_max()
-        } else {
-            cx.source.metadata_max()
+        let info = cx.source.info();
+        match info.final_metadata_max {
+            Some(limit) if is_revoked || cx.is_stopping => limit,
+            _ => info.metadata_max,
         }
     }
 
@@ -99,7 +99,7 @@ impl Queue {
     /// mark.
     pub(super) fn metadata_room(&self, cx: &StepContext<'_>) -> MetadataRoom {
         let whole = self.room_beside_mark(self.metadata_max(cx), cx);
-        let periodic = self.room_beside_mark(cx.source.metadata_max(), cx);
+        let periodic = self.room_beside_mark(cx.source.info().metadata_max, cx);
         MetadataRoom { whole, for_keys: periodic.min(whole) }
     }
 

@@ -13,7 +13,7 @@ const WAIT_MAX: Duration = Duration::from_secs(3_600);
 
 pub(super) const OWN_SETTING: &str = "revoke_timeout";
 
-/// The result of [`Source::revoke_time_max`].
+/// The source's [limit](keylane_source::SourceInfo::revoke_time_max).
 type GroupLimit = Option<(Duration, &'static str)>;
 
 /// The deadlines of one revocation.
@@ -32,8 +32,8 @@ impl Deadlines {
     /// Asks the source for time to complete a revocation that begins now, and derives the
     /// deadlines.
     pub(super) fn request(source: &mut dyn Source, config: &Config, now: Instant) -> Self {
-        let wanted = wanted(source.revoke_time_max(), config);
-        let (_, setting) = binding(source.revoke_time_max(), config);
+        let wanted = wanted(source.info().revoke_time_max, config);
+        let (_, setting) = binding(source.info().revoke_time_max, config);
         Self { setting, ..Self::within(source.revoke_time(wanted).min(wanted), config, now) }
     }
 

@@ -44,12 +44,13 @@ impl Queue {
         self.discard_truncated_list(cx);
         self.end = end;
         let EndOffset::At(end) = end else { return };
-        let latest = cx.source.end_position(self.id).unwrap_or(end);
+        let info = cx.source.queue_info(self.id);
+        let latest = info.end.unwrap_or(end);
         let before = self.ends.filter(|ends| ends.has_fetched || origin == Origin::LookUp);
         self.ends = Some(Ends {
             target: before.map_or(latest, |ends| ends.target.min(latest)),
             latest,
-            due: cx.source.due_position(self.id),
+            due: info.due,
             has_fetched: before.map_or(origin == Origin::Fetch, |ends| ends.has_fetched),
         });
     }
@@ -66,7 +67,7 @@ impl Queue {
     /// backpressure keeps the queue from receiving events.
     pub(in crate::pipeline) fn watch_due(&mut self, cx: &StepContext<'_>) {
         if let Some(ends) = self.ends.as_mut().filter(|ends| ends.due.is_some()) {
-            ends.due = cx.source.due_position(self.id);
+            ends.due = cx.source.queue_info(self.id).due;
         }
     }
 

@@ -6,7 +6,6 @@
 
 use std::sync::Arc;
 
-use keylane_source::advice::Symptom;
 use keylane_source::{Offset, Position, QueueId, ResetCause, SeekTo, SourceError};
 
 use super::{EpochProgress, Queue, State, WaitsFor};
@@ -75,12 +74,14 @@ impl Queue {
             return;
         }
         let queue = self.id;
-        let Some(reason) = cx.source.advice(Symptom::FinishedUpTo { queue, end }) else { return };
+        if cx.source.queue_info(queue).lowest_end.is_none_or(|lowest| end <= lowest) {
+            return;
+        }
         let to = tracker.watermark().into();
         log::warn!(
             target: "keylane",
-            "{queue}: its commit lists finished messages up to {end}, but {reason}; \
-             everything from {to} on is redelivered"
+            "{queue}: its commit lists finished messages up to {end}, but its leader has lost \
+             acknowledged messages; everything from {to} on is redelivered"
         );
         self.reset(ResetCause::Truncated { to }, cx);
     }

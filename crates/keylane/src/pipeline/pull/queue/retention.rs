@@ -119,7 +119,7 @@ impl Queue {
         }
         if waited < blocked_after {
             oldest.clear_risk();
-        } else if let Some((begin, ends)) = cx.source.begin_position(id).zip(ends) {
+        } else if let Some((begin, ends)) = cx.source.queue_info(id).begin.zip(ends) {
             let age = oldest.age(Some(offset), cx.shared.clock.unix()).unwrap_or_default();
             oldest.assess(offset, age.max(waited), begin, ends.latest());
         } else {

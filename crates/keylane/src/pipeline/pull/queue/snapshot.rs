@@ -77,7 +77,7 @@ impl Queue {
         let Some(Reading { tracker: Some(tracker), account, .. }) = self.reading_mut() else {
             return false;
         };
-        if cx.source.metadata_max() == 0 || !account.span.needs_extension(tracker, cx.now) {
+        if cx.source.info().metadata_max == 0 || !account.span.needs_extension(tracker, cx.now) {
             return false;
         }
         let reach = self.choose(cx).map_or(0, |choice| choice.reach());

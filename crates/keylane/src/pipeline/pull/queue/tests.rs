@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use keylane_source::{
-    Commit, CommitTag, EndOffset, Fetch, FetchLimits, LockReply, LockTag, Message, Offset, Output,
-    Position, QueueLocks, ResetCause, Source, SourceWaker, Transactions,
+    Commit, CommitTag, DefaultOrder, EndOffset, Fetch, FetchLimits, LockReply, LockTag, Message,
+    MessageTracer, Offset, Output, OutputSink, Position, QueueInfo, QueueLocks, ResetCause, Source,
+    SourceInfo, SourceStatus, SourceWaker, Traffic, Transactions,
 };
 
 use super::*;
@@ -89,12 +90,46 @@ impl Source for Asked {
         SourceWaker::noop()
     }
 
-    fn metadata_max(&self) -> usize {
-        self.metadata_max
-    }
-
     fn close(&mut self, _: Duration, _: &mut Vec<SourceEvent>) -> Result<(), SourceError> {
         Ok(())
+    }
+
+    fn info(&self) -> SourceInfo {
+        let mut info = SourceInfo::default();
+        info.metadata_max = self.metadata_max;
+        info
+    }
+
+    fn queue_info(&self, _: QueueId) -> QueueInfo {
+        QueueInfo::default()
+    }
+
+    fn default_order(&self) -> Option<Arc<dyn DefaultOrder>> {
+        None
+    }
+
+    fn confirm_end(&mut self) -> Result<bool, SourceError> {
+        Ok(true)
+    }
+
+    fn status(&self) -> SourceStatus {
+        SourceStatus::Working
+    }
+
+    fn revoke_time(&mut self, wanted: Duration) -> Duration {
+        wanted
+    }
+
+    fn traffic(&self) -> Traffic {
+        Traffic::default()
+    }
+
+    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
+        None
+    }
+
+    fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
+        None
     }
 }
 

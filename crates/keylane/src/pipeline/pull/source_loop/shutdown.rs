@@ -179,7 +179,7 @@ impl SourceLoop {
             abandoned: Vec::new(),
             abandoned_hooks: 0,
             uncommitted: 0,
-            metadata_option: source.metadata_option(),
+            metadata_option: source.info().metadata_option,
         });
     }
 
