@@ -99,6 +99,7 @@ fn copy(from: &Path, to: &Path, change: &dyn Fn(&str) -> String) {
 /// reach the thresholds.
 fn open(text: &str) -> String {
     let text = text.replace("if cfg!(test) {", "if cfg!(feature = \"sim\") {");
+    let text = text.replace("\npub(super) mod ", "\nmod ");
     text.replace("#[cfg(test)]", "#[cfg(any())]").replace("\nmod ", "\npub(crate) mod ")
 }
 

@@ -26,35 +26,28 @@
 //!
 //! [`Intake`], [`Lanes`], [`InFlight`] and [`Scheduler`] own the state, and the shard moves
 //! messages between them. A message's [failure state](super::shared::failure) decides whether it is
-//! retried, and [`disposition::decide`] applies the policy and the epoch's phase.
+//! retried, and [`settle::disposition::decide`] applies the policy and the epoch's phase.
+//!
+//! Three folders hold what the shard does with them:
+//!
+//! | folder | job |
+//! | --- | --- |
+//! | [`fill`] | decides whether a call starts now, admits it, and chooses its messages |
+//! | [`settle`] | applies the listener's [verdicts](verdict), and decides what follows a failure |
+//! | [`inspect`] | reports on the messages, and applies operators' actions and the budget's sweeps |
+//!
+//! The other modules are the parts:
 //!
 //! | module | job |
 //! | --- | --- |
 //! | [`intake`] | pending and returned messages |
-//! | [`schedule`] | decides whether a call starts now |
 //! | [`scheduler`], [`pace`] | whether lanes or pending messages go first; the size of a call |
-//! | [`fill`], [`clearance`] | chooses a call's messages; decides whether a message may run |
-//! | [`call`], [`in_flight`] | one call; all running calls, open tickets and dead letters |
-//! | [`cut`] | takes the other messages out of a call that hangs |
-//! | [`verdict`], [`settle`] | the listener's results; applies them and sets completion bits |
-//! | [`disposition`], [`dispose`] | chooses the action after a failure; executes it |
-//! | [`split`] | splits a failed batch to find its bad messages |
+//! | [`call`], [`progress`], [`in_flight`] | one call; all running calls, open tickets and dead letters |
 //! | [`lane`], [`keys`], [`waiting`], [`held`] | the messages that wait behind their key |
-//!
-//! Optional features and reports:
-//!
-//! | module | job |
-//! | --- | --- |
-//! | [`parked`], [`census`] | counts unfinished messages for the budget, and for commit metadata |
-//! | [`level`] | reports progress while a queue is handed over to another consumer |
-//! | [`admit`], [`review`], [`refusals`], [`tickets`] | flow control before and after a call |
-//! | [`tenants`], [`by_tenant`], [`arrival_order`], [`billing`] | fair scheduling of tenants |
-//! | [`newest`], [`crashes`] | the option `newest_per_key`; crash isolation |
-//! | [`handover`] | moves messages away from a hung thread in concurrent mode |
-//! | [`history`] | keeps the age of failures across epochs |
+//! | [`tenants`], [`billing`] | each tenant's backlog and usage |
+//! | [`crashes`] | crash isolation |
 //! | [`hooks`], [`no_listener`] | the listener's hooks; failures of its factory |
-//! | [`control`], [`mod@matches`] | operators' actions and rules |
-//! | [`inspect`], [`progress`], [`stats`] | health, the progress of a call, and metrics |
+//! | [`stats`] | metrics |
 //!
 //! # Ordering (guarantee G1)
 //!
@@ -86,60 +79,40 @@ use std::time::{Duration, Instant};
 
 use keylane_source::QueueId;
 
-mod admit;
-mod arrival_order;
 mod billing;
-mod by_tenant;
 mod call;
-mod census;
-mod clearance;
-mod control;
 mod crashes;
-mod cut;
-mod dispose;
-mod disposition;
 mod fill;
-mod handover;
 mod held;
-mod history;
 mod hooks;
 mod in_flight;
 mod inspect;
 mod intake;
 mod keys;
 mod lane;
-mod level;
-mod matches;
-mod newest;
 mod no_listener;
 mod pace;
-mod parked;
 mod progress;
-mod refusals;
-mod review;
-mod schedule;
 mod scheduler;
 mod settle;
-mod split;
 mod stats;
 mod tenants;
-mod tickets;
 mod verdict;
 mod waiting;
 
 pub(crate) use call::{Call, RunCursor};
-pub(crate) use census::Census;
-pub(crate) use cut::CUT_AFTER;
+pub(crate) use fill::cut::CUT_AFTER;
+pub(crate) use fill::next_call::{Driver, Next};
+pub(crate) use inspect::census::Census;
+pub(crate) use inspect::level::{CANCEL_GRACE, Grace, LevelScan};
+pub(crate) use inspect::parked::{Backlogs, Sweep};
 pub(crate) use inspect::{CallSnapshot, Found, Postponed, Retries, TenantLoads};
-pub(crate) use level::{CANCEL_GRACE, Grace, LevelScan};
-pub(crate) use parked::{Backlogs, Sweep};
-pub(crate) use schedule::{Driver, Next};
-pub(crate) use split::ONE_BY_ONE_MAX;
+pub(crate) use settle::split::ONE_BY_ONE_MAX;
 pub(crate) use stats::{ShardStats, latencies, micros};
 pub(crate) use verdict::{Verdict, Verdicts};
 pub(crate) use waiting::{OVERHEAD, SpillPlan};
 
-use self::admit::ShardFlow;
+use self::fill::admit::ShardFlow;
 use self::hooks::Hooks;
 use self::in_flight::InFlight;
 use self::intake::Intake;
@@ -148,9 +121,9 @@ use self::no_listener::NoListener;
 use self::pace::Pace;
 use self::retry::Random;
 use self::scheduler::Scheduler;
-use self::split::Splitter;
+use self::settle::split::Splitter;
+use self::settle::tickets::TicketPermits;
 use self::tenants::TenantQueues;
-use self::tickets::TicketPermits;
 use super::flow::admission::Flow;
 use super::shared::chunk::Chunk;
 use super::shared::effects::Effects;

@@ -15,7 +15,7 @@ pub(super) struct Billing {
     pub(super) charged: Time,
     /// The further tenants of a mixed batch, in the order of their messages.
     pub(super) joined: Vec<Joined>,
-    /// The call was started [directly](super::arrival_order), without admission by the tenant
+    /// The call was started [directly](super::fill::arrival_order), without admission by the tenant
     /// table.
     pub(super) is_direct: bool,
     /// The call is a probe of its tenant's open circuit breaker.

@@ -11,7 +11,7 @@ use super::billing::Billing;
 use super::held::Held;
 use super::keys::LaneRef;
 use super::progress::Progress;
-use super::split::Batching;
+use super::settle::split::Batching;
 use crate::pipeline::flow::admission::Flow;
 use crate::pipeline::flow::cancel::{Abort, CancelReason};
 use crate::pipeline::in_memory;
@@ -45,7 +45,7 @@ pub(crate) struct Call {
     /// How many messages the listener has received. Only the thread or task that runs the call
     /// writes this.
     delivered: AtomicUsize,
-    /// Set if this call continues the blocking message of a call that was [cut](super::cut). The
+    /// Set if this call continues the blocking message of a call that was [cut](super::fill::cut). The
     /// value is the start time of the original call. The original call has already counted the
     /// message as delivered.
     pub(super) cut_from: Option<Instant>,

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::Shard;
-use super::disposition::Fate;
 use super::fill::Fill;
 use super::held::Held;
 use super::lane::Wait;
+use super::settle::disposition::Fate;
 use crate::config::Exhausted;
 use crate::observer::Event;
 use crate::pipeline::shared::failure::Input;

@@ -2,19 +2,29 @@
 
 use std::time::Instant;
 
+use self::clearance::Clearance;
+use super::Shard;
 use super::call::Call;
-use super::clearance::Clearance;
-use super::dispose::Failure;
 use super::held::Held;
 use super::keys::LaneRef;
 use super::scheduler::FillOrder;
-use super::split::Batching;
-use super::{Shard, history};
+use super::settle::history;
+use super::settle::resolve::Failure;
+use super::settle::split::Batching;
 use crate::pipeline::shared::chunk::{Chunk, Entry, LaneName, Route, Run};
 use crate::pipeline::shared::effects::Effects;
 use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::failure::Input;
 use crate::pipeline::shared::tenant::TenantId;
+
+pub(super) mod admit;
+pub(super) mod arrival_order;
+pub(super) mod by_tenant;
+pub(super) mod clearance;
+pub(super) mod cut;
+pub(super) mod handover;
+pub(super) mod newest;
+pub(super) mod next_call;
 
 /// While messages are sorted into lanes to form batches of one key, every n-th call goes to a
 /// retry. This constant is n. The retry would otherwise wait behind all those lanes. Each retry is
@@ -32,7 +42,7 @@ pub(super) struct Fill<'a> {
     pub(super) tenant: Option<TenantId>,
     /// The call is a probe of that tenant's circuit breaker.
     pub(super) is_probe: bool,
-    /// The call is [direct](super::arrival_order), and each message has to be checked for whether
+    /// The call is [direct](self::arrival_order), and each message has to be checked for whether
     /// it must wait for its tenant's turn instead.
     pub(super) checks_tenants: bool,
 }
@@ -48,7 +58,8 @@ impl Fill<'_> {
     }
 
     pub(super) fn has_lane_of(&self, held: &Held) -> bool {
-        (0..self.call.len()).any(|it| self.call.shares_lane(it, held.lane_name(), &held.epoch))
+        (0..self.call.len())
+            .any(|index| self.call.shares_lane(index, held.lane_name(), &held.epoch))
     }
 }
 
@@ -110,7 +121,8 @@ impl Shard {
         // not share the previous call with ordinary messages.
         let oldest_first = oldest_first
             || (!self.settings.per_message && self.lanes.next_batching() != Batching::Normal);
-        let (mut passed, mut complete) = (Vec::new(), false);
+        let mut passed = Vec::new();
+        let mut complete = false;
         while !complete
             && passed.len() < self.settings.batch_max
             && let Some(at) = self.lanes.pop_ready(oldest_first || !fill.accepts(Batching::Normal))
@@ -129,7 +141,8 @@ impl Shard {
     }
 
     pub(super) fn fill_from_lane(&mut self, at: LaneRef, fill: &mut Fill<'_>) -> bool {
-        let (mut began, now) = (false, fill.now);
+        let mut began = false;
+        let now = fill.now;
         while fill.room() > 0 {
             let Some(held) = self.lanes.take_first(at) else { break };
             if !held.epoch.admits(now) {
@@ -174,7 +187,8 @@ impl Shard {
     pub(super) fn fill_from_pending(&mut self, fill: &mut Fill<'_>) {
         while fill.room() > 0 && fill.accepts(Batching::Normal) {
             let Some(mut chunk) = self.intake.pop_chunk() else { return };
-            let (waited, room) = (fill.now.saturating_duration_since(chunk.pulled_at), fill.room());
+            let waited = fill.now.saturating_duration_since(chunk.pulled_at);
+            let room = fill.room();
             let complete = self.fill_from_chunk(&mut chunk, fill);
             self.stats.handed_off(waited, room - fill.room());
             self.intake.put_back(chunk);
@@ -214,7 +228,8 @@ impl Shard {
     pub(super) fn fill_with_oldest(&mut self, fill: &mut Fill<'_>) {
         let Some(mut chunk) = self.intake.pop_chunk() else { return };
         let mut run = chunk.take_run().expect("a pending chunk has a message");
-        let (entry, room) = (chunk.take(1).next(), fill.room());
+        let entry = chunk.take(1).next();
+        let room = fill.room();
         if let Some(entry) = entry.filter(|_| run.epoch.admits(fill.now)) {
             self.admit(entry, &run, &chunk, fill);
             self.claim_key(fill.call);
@@ -256,7 +271,8 @@ impl Shard {
     /// map lookup.
     #[inline(always)]
     fn admit(&mut self, entry: Entry, run: &Run, chunk: &Chunk, fill: &mut Fill<'_>) {
-        let (Entry { message, tag }, epoch) = (&entry, &run.epoch);
+        let Entry { message, tag } = &entry;
+        let epoch = &run.epoch;
         if !self.lanes.is_empty()
             && let Some(lane) =
                 self.lanes.blocking(tag.lane_name(message, epoch), tag, epoch.number)

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use keylane_source::Message;
 
-use super::split::Batching;
+use super::settle::split::Batching;
 use crate::pipeline::shared::chunk::{Entry, LaneName, Run, Tag};
 use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::failure::Input;

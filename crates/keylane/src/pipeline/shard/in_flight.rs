@@ -32,7 +32,7 @@ pub(super) struct InFlight {
     calls: u64,
     /// The keys that are already held for the call that is being filled.
     claimed: Keys,
-    /// Calls that were [cut](super::cut), by call number. An entry stays until the thread or task
+    /// Calls that were [cut](super::fill::cut), by call number. An entry stays until the thread or task
     /// that runs the call notices the cut.
     cut: HashMap<u64, Cut>,
     tickets: HashMap<TicketId, (Outside, Option<KeyRef>)>,

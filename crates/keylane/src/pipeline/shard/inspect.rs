@@ -21,7 +21,12 @@ use crate::pipeline::shared::failure::LastResult;
 use crate::pipeline::shared::tenant::{Tenant, TenantId};
 use crate::report::{Abandoned, HoldingState, ShownKey};
 
+pub(super) mod census;
+pub(super) mod control;
 mod failing;
+pub(super) mod level;
+pub(super) mod matches;
+pub(super) mod parked;
 mod runnable;
 
 /// The maximum number of distinct errors whose cause is determined. This bounds the work under the
@@ -82,7 +87,7 @@ impl Shard {
     /// Adds the tenants that have a running call or a waiting message in this shard to `loads`.
     pub(crate) fn add_tenants(&self, loads: &mut TenantLoads, now: Instant) {
         let Some(queues) = &self.tenants else { return };
-        let new = |it: &Tenant| (it.clone(), TenantStatus::new(self.show_tenant(it)));
+        let new = |tenant: &Tenant| (tenant.clone(), TenantStatus::new(self.show_tenant(tenant)));
         let mut add =
             |tenant: &Tenant, (waiting, spilled): (usize, usize), oldest: Option<&Held>| {
                 let (_, status) = loads.entry(tenant.id()).or_insert_with(|| new(tenant));
@@ -102,7 +107,7 @@ impl Shard {
             let (waiting, spilled) = count(&lane.rest);
             add(tenant, (waiting + usize::from(lane.head.is_some()), spilled), lane.first());
         }
-        let direct = self.in_flight.calls().filter(|it| queues.arrival_order.is_unbilled(it.0));
+        let direct = self.in_flight.calls().filter(|call| queues.arrival_order.is_unbilled(call.0));
         for tenant in direct.filter_map(|(call, _)| call.tenant()) {
             loads.entry(tenant.id()).or_insert_with(|| new(tenant)).1.running += 1;
         }
@@ -113,7 +118,10 @@ impl Shard {
     pub(crate) fn busy_with(&self, queue: QueueId) -> Option<(Offset, ShownKey)> {
         let is_of_queue = |active: &Active<'_>| active.epoch.queue == queue;
         let Active { message, .. } = self.in_flight.called().find(is_of_queue).or_else(|| {
-            self.in_flight.outside().filter(is_of_queue).min_by_key(|it| it.message.offset())
+            self.in_flight
+                .outside()
+                .filter(is_of_queue)
+                .min_by_key(|active| active.message.offset())
         })?;
         Some((message.offset(), self.show(message.key())))
     }
@@ -164,14 +172,16 @@ impl Shard {
         let running = self.in_flight.calls().map(move |(call, since)| {
             (call.routing_key(call.cursor()), now.saturating_duration_since(since))
         });
-        let tickets = self.tickets(now).map(|(it, age)| (it.tag.routing_key(it.message), age));
+        let tickets =
+            self.tickets(now).map(|(ticket, age)| (ticket.tag.routing_key(ticket.message), age));
         self.hot_keys.last_minute(now).chain(running).chain(tickets)
     }
 
     /// Finds a message that is in flight or blocked. Returns `None` if it is merely queued.
     pub(crate) fn find(&self, epoch: u64, offset: Offset) -> Option<Found> {
         let mut in_flight = self.in_flight.messages();
-        let active = in_flight.find(|it| it.message.offset() == offset && it.epoch.number == epoch);
+        let active = in_flight
+            .find(|active| active.message.offset() == offset && active.epoch.number == epoch);
         if let Some(Active { message, tag, letter, .. }) = active {
             let state = letter.map_or(HoldingState::Running, |_| HoldingState::DeadLettering);
             return Some(self.describe(message, tag, state));
@@ -188,7 +198,8 @@ impl Shard {
             let head = lane.head.as_deref().map(|held| (held, head_state(lane)));
             let rest = lane.rest.iter().map(|held| (held, HoldingState::BehindItsKey));
             let is_paused = matches!(lane.state, LaneState::Blocked(Wait::Paused));
-            let head = head.or(lane.first().filter(|_| is_paused).map(|it| (it, head_state(lane))));
+            let head =
+                head.or(lane.first().filter(|_| is_paused).map(|first| (first, head_state(lane))));
             let (held, state) =
                 kept.chain(head).chain(rest).find(|(held, _)| held.message.offset() == offset)?;
             Some(self.describe(&held.message, &held.tag, state))
@@ -216,8 +227,10 @@ impl Shard {
         self.in_flight.calls().map(|(call, since)| {
             let has_started = !self.settings.has_futures || call.has_started();
             let cursor = call.cursor();
-            let (message, key) = (&call.messages[cursor], self.show(call.routing_key(cursor)));
-            let (queue, offset) = (message.queue(), message.offset());
+            let message = &call.messages[cursor];
+            let key = self.show(call.routing_key(cursor));
+            let queue = message.queue();
+            let offset = message.offset();
             CallSnapshot { call: call.number, since, has_started, cursor, queue, offset, key }
         })
     }
@@ -228,8 +241,13 @@ impl Shard {
         now: Instant,
         after: Duration,
     ) -> impl Iterator<Item = (QueueId, Offset, ShownKey, Duration)> {
-        self.tickets(now).filter(move |(_, age)| *age >= after).map(|(it, age)| {
-            (it.epoch.queue, it.message.offset(), self.show(it.tag.routing_key(it.message)), age)
+        self.tickets(now).filter(move |(_, age)| *age >= after).map(|(ticket, age)| {
+            (
+                ticket.epoch.queue,
+                ticket.message.offset(),
+                self.show(ticket.tag.routing_key(ticket.message)),
+                age,
+            )
         })
     }
 
@@ -238,12 +256,13 @@ impl Shard {
     pub(crate) fn postponed(&self, now: Instant, after: Duration) -> Option<Postponed> {
         let heads = self.lanes.iter().filter_map(|lane| lane.kept.first().or(lane.first()));
         let mut keys = 0;
-        let (since, message, tag) = (self.in_flight.messages().map(|it| (it.message, it.tag)))
-            .chain(heads.map(|held| (&held.message, &held.tag)))
-            .filter_map(|(message, tag)| Some((tag.postponed_at()?, message, tag)))
-            .filter(|(since, ..)| now >= *since + after)
-            .inspect(|_| keys += 1)
-            .min_by_key(|(since, message, _)| (*since, message.offset()))?;
+        let (since, message, tag) =
+            (self.in_flight.messages().map(|active| (active.message, active.tag)))
+                .chain(heads.map(|held| (&held.message, &held.tag)))
+                .filter_map(|(message, tag)| Some((tag.postponed_at()?, message, tag)))
+                .filter(|(since, ..)| now >= *since + after)
+                .inspect(|_| keys += 1)
+                .min_by_key(|(since, message, _)| (*since, message.offset()))?;
         let key = self.show(tag.routing_key(message));
         Some(Postponed { keys, since, queue: message.queue(), offset: message.offset(), key })
     }
@@ -300,7 +319,8 @@ impl Shard {
         });
         let others = heads.clone().count().saturating_sub(1);
         let head = heads.min_by_key(|head| (head.epoch.queue, head.message.offset()))?;
-        let (shard, place) = (self.settings.index, self.place(&head.message, &head.tag));
+        let shard = self.settings.index;
+        let place = self.place(&head.message, &head.tag);
         let more = if others > 0 { format!(" (and {others} more)") } else { String::new() };
         let why = head.tag.last_error()?;
         Some(format!("shard {shard}: a key is blocked indefinitely at {place}: {why}{more}"))
@@ -309,9 +329,11 @@ impl Shard {
     /// Describes the oldest dead letter in flight that has failed before, or has waited for the
     /// `after` duration.
     pub(crate) fn overdue_letter(&self, now: Instant, after: Duration) -> Option<String> {
-        let letters = self.in_flight.outside().filter_map(|it| Some((it, it.letter?)));
-        let overdue = letters.filter(|(it, letter)| letter.failures > 0 || now >= it.since + after);
-        let (Active { message, tag, .. }, letter) = overdue.min_by_key(|(it, _)| it.since)?;
+        let letters = self.in_flight.outside().filter_map(|active| Some((active, active.letter?)));
+        let overdue =
+            letters.filter(|(active, letter)| letter.failures > 0 || now >= active.since + after);
+        let (Active { message, tag, .. }, letter) =
+            overdue.min_by_key(|(active, _)| active.since)?;
         let error = letter.error.as_deref().unwrap_or("no response");
         Some(format!("{}: dead-letter sink: {error}", self.place(message, tag)))
     }
@@ -321,7 +343,8 @@ impl Shard {
     pub(crate) fn over_budget(&self) -> Option<(usize, String)> {
         let lanes = self.lanes.iter().filter(|lane| lane.is_over_budget());
         let head = lanes.clone().next()?.head.as_deref()?;
-        let (place, error) = (self.place(&head.message, &head.tag), head.tag.last_error()?);
+        let place = self.place(&head.message, &head.tag);
+        let error = head.tag.last_error()?;
         Some((lanes.count(), format!("{place}: {error}")))
     }
 
@@ -339,7 +362,8 @@ impl Shard {
             | Reason::Isolation => None,
         });
         let describe = |head: &Held, sink_error: Option<&String>| {
-            let (place, attempts) = (self.place(&head.message, &head.tag), head.attempts());
+            let place = self.place(&head.message, &head.tag);
+            let attempts = head.attempts();
             let is_suspended = head.tag.failure().last_result() == LastResult::Suspended;
             let mut text = match attempts {
                 0 if is_suspended => format!("{place}, failed in a batch, which will be split"),
@@ -350,15 +374,18 @@ impl Shard {
             text.extend(sink_error.map(|error| format!(": dead-letter sink: {error}")));
             text
         };
-        let (mut all, mut by_error, mut by_cause) = (Vec::new(), BTreeMap::new(), BTreeMap::new());
+        let mut all = Vec::new();
+        let mut by_error = BTreeMap::new();
+        let mut by_cause = BTreeMap::new();
         for (head, sink_error) in heads {
-            let error =
-                sink_error.map_or(head.tag.last_error().map_or("", |it| &it[..]), String::as_str);
+            let error = sink_error
+                .map_or(head.tag.last_error().map_or("", |error| &error[..]), String::as_str);
             let examined = (by_error.len() < ERRORS_MAX || by_error.contains_key(&Some(error)))
                 .then_some(error);
             let index = *by_error.entry(examined).or_insert_with(|| {
                 *by_cause.entry(examined.map(cause_of)).or_insert_with_key(|cause| {
-                    let (example, error) = (describe(head, sink_error), error.to_owned());
+                    let example = describe(head, sink_error);
+                    let error = error.to_owned();
                     all.push(Retries { cause: cause.clone(), keys: 0, example, error });
                     all.len() - 1
                 })

@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 
 use slab::Slab;
 
-use super::census::Spelling;
 use super::held::Held;
+use super::inspect::census::Spelling;
 use super::keys::{KeyRef, KeyTable, LaneRef};
 use super::waiting::{Reading, SpillPlan, Waiting};
 use crate::pipeline::flow::rules::{Rules, Ruling};

@@ -6,15 +6,15 @@ use std::time::{Duration, Instant};
 
 use keylane_source::{Message, SourceError};
 
+use self::disposition::Fate;
+use self::split::{Batching, FailedBatch};
+use super::Shard;
 use super::billing::Billing;
 use super::call::Call;
-use super::disposition::Fate;
 use super::held::Held;
 use super::in_flight::Outside;
 use super::lane::{Letter, Reason};
-use super::split::{Batching, FailedBatch};
 use super::verdict::{Verdict, Verdicts};
-use super::{Shard, history};
 use crate::observer::{Event, REFUSED};
 use crate::outcome::TicketId;
 use crate::pipeline::flow::tenants::Ended;
@@ -23,6 +23,14 @@ use crate::pipeline::shared::effects::{Effects, LetterId};
 use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::failure::Input;
 use crate::pipeline::shared::page::{Finished, Page};
+
+pub(super) mod disposition;
+pub(super) mod history;
+pub(super) mod refusals;
+pub(super) mod resolve;
+pub(super) mod review;
+pub(super) mod split;
+pub(super) mod tickets;
 
 /// Collects newly finished messages whose completion bits are in one page, to publish them
 /// together.
@@ -84,7 +92,9 @@ impl Shard {
             self.flow.count_successes(call, verdicts, verdicts.begun_at.unwrap_or(since));
         }
         if let Some((error, panicked)) = verdicts.whole.take() {
-            let (shard, messages, error) = (self.settings.index, call.len(), error.to_string());
+            let shard = self.settings.index;
+            let messages = call.len();
+            let error = error.to_string();
             self.stats.panicked(panicked);
             out.events.push(Event::BatchFailed { shard, messages, error, panicked });
             let is_costly = panicked || call.deadline().is_some_and(|deadline| deadline <= now);
@@ -200,11 +210,13 @@ impl Shard {
         now: Instant,
         out: &mut Effects,
     ) {
-        let (mut indexes, mut returned) = (0.., Vec::new());
+        let mut indexes = 0..;
+        let mut returned = Vec::new();
         for run in std::mem::take(&mut call.runs) {
             let mut tally = Tally::new(&run.epoch, &run.page);
             for index in indexes.by_ref().take(run.len) {
-                let (message, tag) = (&call.messages[index], &mut call.tags[index]);
+                let message = &call.messages[index];
+                let tag = &mut call.tags[index];
                 match all.take(index) {
                     Verdict::Done => self.stats.succeeded += 1,
                     Verdict::Skip(reason) => {
@@ -352,18 +364,22 @@ impl Shard {
         now: Instant,
         out: &mut Effects,
     ) {
-        let (mut window, mut last) = (self.in_flight.close_letter(id, result).into_iter(), None);
+        let mut window = self.in_flight.close_letter(id, result).into_iter();
+        let mut last = None;
         while let Some((held, letter, result)) = window.next() {
             if let Err(error) = result {
                 // The later dead letters of the group are sent again after this dead letter, even
                 // if the sink has already stored them.
-                for (later, ..) in window.rev().filter(|it| it.0.epoch.phase().keeps_unfinished()) {
+                for (later, ..) in
+                    window.rev().filter(|letter| letter.0.epoch.phase().keeps_unfinished())
+                {
                     self.give_back(later);
                 }
                 return self.letter_failed(held, (letter, error), now, out);
             }
             let (queue, offset, key) = self.name(&held);
-            let (attempts, reason) = (held.attempts(), letter.reason.to_string());
+            let attempts = held.attempts();
+            let reason = letter.reason.to_string();
             out.events.push(Event::DeadLettered { queue, offset, key, attempts, reason });
             self.stats.dead_lettered += 1;
             self.finish_one(&held, out);

@@ -13,10 +13,10 @@ use std::collections::VecDeque;
 use ahash::HashMap;
 use slab::Slab;
 
-use super::arrival_order::ArrivalOrder;
+use super::fill::arrival_order::ArrivalOrder;
 use super::held::Held;
 use super::keys::LaneRef;
-use super::split::Batching;
+use super::settle::split::Batching;
 use crate::control::TenantState;
 use crate::pipeline::flow::tenants::{Grant, Time};
 use crate::pipeline::shared::chunk::LaneName;

@@ -37,13 +37,13 @@ impl Shard {
             };
             is_failing.then_some((&head.message, &head.tag, letter))
         });
-        let running = self.in_flight.messages().filter(|it| match it.letter {
-            Some(letter) => letter.failures > 0 || now >= it.since + letter_after,
-            None => fails_again(it.tag),
+        let running = self.in_flight.messages().filter(|active| match active.letter {
+            Some(letter) => letter.failures > 0 || now >= active.since + letter_after,
+            None => fails_again(active.tag),
         });
         let mut keys = 0;
         let (message, tag, letter) = waiting
-            .chain(running.map(|it| (it.message, it.tag, it.letter)))
+            .chain(running.map(|active| (active.message, active.tag, active.letter)))
             .inspect(|_| keys += 1)
             .max_by_key(|(message, tag, _)| (age(tag), message.offset()))?;
         let (origin, error) = match letter {

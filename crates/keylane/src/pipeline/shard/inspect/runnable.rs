@@ -28,7 +28,8 @@ impl Shard {
                 && !self.lanes.is_held(lane)
                 && lane.first().is_some_and(|first| is_served_tag(&first.tag))
         };
-        let in_lanes: usize = self.lanes.iter().filter(is_ready).map(|it| it.rest.total()).sum();
+        let in_lanes: usize =
+            self.lanes.iter().filter(is_ready).map(|lane| lane.rest.total()).sum();
         let backlogs = || {
             let all = self.tenants.iter().flat_map(|tenants| tenants.backlogs());
             all.filter(|(queue, _)| is_served(&queue.tenant)).map(|(_, backlog)| backlog.waiting())
@@ -37,7 +38,8 @@ impl Shard {
             + self.intake.pending_messages()
             + self.intake.returned().len()
             + backlogs().map(|waiting| waiting.total()).sum::<usize>();
-        let of_tenants = backlogs().flat_map(|it| it.iter()).map(|it| (&it.message, &it.tag));
+        let of_tenants =
+            backlogs().flat_map(|backlog| backlog.iter()).map(|entry| (&entry.message, &entry.tag));
         let sample: Vec<(&Message, &Tag)> =
             self.intake.messages().chain(of_tenants).take(SAMPLE).collect();
         if sample.is_empty() || !is_keyed {

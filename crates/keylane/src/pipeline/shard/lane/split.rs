@@ -1,8 +1,8 @@
-//! Operations on ready lanes for the [parts of failed batches](crate::pipeline::shard::split).
+//! Operations on ready lanes for the [parts of failed batches](crate::pipeline::shard::settle::split).
 
 use super::Lanes;
 use crate::pipeline::shard::keys::LaneRef;
-use crate::pipeline::shard::split::Batching;
+use crate::pipeline::shard::settle::split::Batching;
 
 impl Lanes {
     /// Returns which other messages may share a call with the lane's first message.

@@ -40,7 +40,7 @@ pub(in crate::pipeline::shard) enum Wait {
     /// A rule pauses the key until the rule is removed.
     Paused,
     /// The queue is being handed over to its next owner, and the lane's first message lies above
-    /// the [ceiling](crate::pipeline::shard::level), so the message is left to that owner.
+    /// the [ceiling](crate::pipeline::shard::inspect::level), so the message is left to that owner.
     Handover,
     /// The consumer is stopping, and the lane will not run again.
     Stop,

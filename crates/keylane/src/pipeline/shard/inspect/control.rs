@@ -6,14 +6,14 @@ use std::time::{Duration, Instant};
 use ahash::HashMap;
 use keylane_source::{DeadLetterReason, Message, Offset, QueueId};
 
-use super::held::Held;
-use super::in_flight::Active;
-use super::inspect::head_state;
-use super::keys::LaneRef;
-use super::lane::{Lane, LaneState, Letter, Purged, Wait};
-use super::{Shard, Verdict};
+use super::head_state;
 use crate::control::{Action, BlockedKey, ControlError};
 use crate::observer::Event;
+use crate::pipeline::shard::held::Held;
+use crate::pipeline::shard::in_flight::Active;
+use crate::pipeline::shard::keys::LaneRef;
+use crate::pipeline::shard::lane::{Lane, LaneState, Letter, Purged, Wait};
+use crate::pipeline::shard::{Shard, Verdict};
 use crate::pipeline::shared::chunk::Tag;
 use crate::pipeline::shared::effects::Effects;
 use crate::pipeline::shared::epoch::Epoch;
@@ -50,8 +50,8 @@ impl Head<'_> {
 
     fn is_blocked(&self, now: Instant) -> bool {
         self.tag.last_error().is_some()
-            || self.lane.is_some_and(|it| it.head.is_some() && !it.awaits_handover())
-            || self.lane.is_some_and(|it| matches!(it.state, LaneState::Blocked(Wait::Paused)))
+            || self.lane.is_some_and(|lane| lane.head.is_some() && !lane.awaits_handover())
+            || self.lane.is_some_and(|lane| matches!(lane.state, LaneState::Blocked(Wait::Paused)))
             || self.active_since.is_some_and(|since| now >= since + SLOW)
             || self.waiting() >= BACKLOG
     }
@@ -82,7 +82,9 @@ impl Shard {
             if let Some(head) = active.get_mut(&(lane.epoch, self.lanes.name(lane))) {
                 head.lane = Some(lane);
             } else if let Some(held) = lane.first() {
-                let (message, tag, state) = (&held.message, &held.tag, head_state(lane));
+                let message = &held.message;
+                let tag = &held.tag;
+                let state = head_state(lane);
                 let head = Head { message, tag, state, active_since: None, lane: Some(lane) };
                 heads.push((lane.epoch, head));
             }
@@ -175,7 +177,7 @@ impl Shard {
     /// Skips or dead-letters the messages that an operator or a rule has selected, once they are at
     /// the front of their lanes.
     #[inline]
-    pub(super) fn purge_lanes(&mut self, now: Instant, out: &mut Effects) {
+    pub(in crate::pipeline::shard) fn purge_lanes(&mut self, now: Instant, out: &mut Effects) {
         if self.lanes.has_purging() {
             self.purge_chosen(now, out);
         }
@@ -204,7 +206,9 @@ impl Shard {
         now: Instant,
         out: &mut Effects,
     ) {
-        let (mut next, mut letters, mut bytes) = (Some(first), 0, 0);
+        let mut next = Some(first);
+        let mut letters = 0;
+        let mut bytes = 0;
         while let Some((held, purged)) = next.take() {
             let error = held.tag.last_error().map(|error| format!(", last error: {error}"));
             let reason = format!("{}{}", purged.reason, error.unwrap_or_default());

@@ -14,10 +14,10 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use super::fill::Fill;
-use super::keys::LaneRef;
-use super::{Call, Shard};
+use super::Fill;
 use crate::pipeline::flow::tenants::Request;
+use crate::pipeline::shard::keys::LaneRef;
+use crate::pipeline::shard::{Call, Shard};
 use crate::pipeline::shared::chunk::{Entry, Route, Tag};
 use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::tenant::{Tenant, TenantId};
@@ -37,7 +37,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Whether a shard serves tenants in order of arrival, and the state of its direct calls.
 #[derive(Debug, Default)]
-pub(super) struct ArrivalOrder {
+pub(in crate::pipeline::shard) struct ArrivalOrder {
     applies: bool,
     /// Set while the listener's futures usually have to wait, for example on I/O. Each future then
     /// gets a call of its own.
@@ -58,7 +58,7 @@ impl ArrivalOrder {
 
     /// Returns whether this running call has bypassed the tenant table, and is not yet counted in
     /// any tenant's usage.
-    pub(super) fn is_unbilled(&self, call: &Call) -> bool {
+    pub(in crate::pipeline::shard) fn is_unbilled(&self, call: &Call) -> bool {
         call.billing.is_direct && !self.billed.contains(&call.number)
     }
 
@@ -112,7 +112,9 @@ impl Shard {
     /// long once it has run for the `age` duration. Only single-message calls are handled here. A
     /// call of several messages is first cut down to its blocking message, which is then counted.
     fn bill_direct_calls(&mut self, age: Duration, now: Instant) {
-        let Some(order) = self.tenants.as_mut().map(|it| &mut it.arrival_order) else { return };
+        let Some(order) = self.tenants.as_mut().map(|queues| &mut queues.arrival_order) else {
+            return;
+        };
         let old = self.in_flight.calls().filter(|(_, since)| now >= *since + age);
         let direct = old.filter(|(call, _)| call.billing.is_direct && call.len() == 1);
         let unbilled = direct.filter(|(call, _)| order.billed.insert(call.number));
@@ -176,11 +178,14 @@ impl Shard {
         }
         let oldest = self.intake.oldest_pending().filter(|tag| tag.route() != Route::Unroutable);
         let oldest = oldest.and_then(Tag::tenant).cloned();
-        let Some(tenant) = oldest.filter(|it| !self.is_watched(it.id())) else { return false };
+        let Some(tenant) = oldest.filter(|tenant| !self.is_watched(tenant.id())) else {
+            return false;
+        };
         if self.by_tenant().0.is_denied(tenant.id()) {
             return false; // A grant would dequeue this shard at the table, and lose its notice.
         }
-        let (shard, now) = (self.settings.index, fill.now);
+        let shard = self.settings.index;
+        let now = fill.now;
         let request = Request { shard, messages: 1, rival: None, is_outage: false, joins: false };
         // If the request is denied, the message moves to its tenant's backlog. The request is
         // repeated from there, and the shard waits for a notification only if that second request

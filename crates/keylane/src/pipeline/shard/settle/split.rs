@@ -16,7 +16,7 @@ const PARTS_AFTER_COSTLY_FAILURE: usize = 16;
 
 /// Restricts which other messages a message may share a call with.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Batching {
+pub(in crate::pipeline::shard) enum Batching {
     #[default]
     Normal,
     /// The message has failed in a call of its own, and shares calls only with other such retries.
@@ -29,14 +29,14 @@ pub(super) enum Batching {
 
 impl Batching {
     /// Returns the maximum size of a call with this batching.
-    pub(super) fn limit(self) -> usize {
+    pub(in crate::pipeline::shard) fn limit(self) -> usize {
         match self {
             Self::Part(limit) => limit.into(),
             Self::Normal | Self::Retry => usize::MAX,
         }
     }
 
-    pub(super) fn is_part(self) -> bool {
+    pub(in crate::pipeline::shard) fn is_part(self) -> bool {
         matches!(self, Self::Part(_))
     }
 
@@ -49,7 +49,7 @@ impl Batching {
 /// A call of several messages that has failed without naming the message at fault.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct FailedBatch {
-    /// The call's [number](super::Call::number).
+    /// The call's [number](crate::pipeline::shard::Call::number).
     pub(super) call: u64,
     pub(super) messages: usize,
     pub(super) batching: Batching,
@@ -59,7 +59,7 @@ pub(super) struct FailedBatch {
 
 /// Chooses the size of the parts into which a shard splits failed batches.
 #[derive(Debug)]
-pub(super) struct Splitter {
+pub(in crate::pipeline::shard) struct Splitter {
     batch_max: usize,
     /// The number of calls that had started at the last success.
     succeeded_at: u64,
@@ -70,7 +70,7 @@ pub(super) struct Splitter {
 }
 
 impl Splitter {
-    pub(super) fn new(batch_max: usize) -> Self {
+    pub(in crate::pipeline::shard) fn new(batch_max: usize) -> Self {
         Self { batch_max, succeeded_at: 0, split_at: 0, limit: 0 }
     }
 

@@ -8,31 +8,31 @@ use std::time::Instant;
 
 use keylane_source::Message;
 
-use super::fill::Fill;
-use super::lane::Probe;
-use super::{CUT_AFTER, Call, Next, Shard, ShardSettings};
+use super::Fill;
 use crate::outcome::TicketId;
 use crate::pipeline::flow::KeyHash;
 use crate::pipeline::flow::admission::{Flow, View};
 use crate::pipeline::flow::evidence::RunningCall;
 use crate::pipeline::flow::report::Latency;
 use crate::pipeline::flow::rules::{RuledRates, Rules};
+use crate::pipeline::shard::lane::Probe;
+use crate::pipeline::shard::{CUT_AFTER, Call, Next, Shard, ShardSettings};
 use crate::pipeline::shared::chunk::{LaneName, Route, Tag};
 use crate::pipeline::shared::effects::Effects;
 use crate::pipeline::shared::epoch::Epoch;
 
 /// A shard's part of flow control.
 #[derive(Debug)]
-pub(super) struct ShardFlow {
-    pub(super) shared: Arc<Flow>,
-    pub(super) shard: usize,
+pub(in crate::pipeline::shard) struct ShardFlow {
+    pub(in crate::pipeline::shard) shared: Arc<Flow>,
+    pub(in crate::pipeline::shard) shard: usize,
     /// The state of flow control as last applied to the lanes.
-    pub(super) view: View,
+    pub(in crate::pipeline::shard) view: View,
     /// When the call of each open ticket started.
-    pub(super) tickets: HashMap<TicketId, Instant>,
-    pub(super) has_tickets: bool,
+    pub(in crate::pipeline::shard) tickets: HashMap<TicketId, Instant>,
+    pub(in crate::pipeline::shard) has_tickets: bool,
     /// The latency of the successful calls that were not reported individually.
-    pub(super) latency: Latency,
+    pub(in crate::pipeline::shard) latency: Latency,
     /// Whether new messages have entered a tenant's backlog or a new lane since the last request
     /// for a permit.
     pub(super) has_arrivals: bool,
@@ -42,7 +42,7 @@ pub(super) struct ShardFlow {
 }
 
 impl ShardFlow {
-    pub(super) fn new(shared: &Arc<Flow>, shard: usize) -> Self {
+    pub(in crate::pipeline::shard) fn new(shared: &Arc<Flow>, shard: usize) -> Self {
         Self {
             shared: Arc::clone(shared),
             shard,
@@ -60,7 +60,12 @@ impl ShardFlow {
     /// Returns the hash that identifies the message's key in flow control. It uses the routing key,
     /// or else the message's own key, or else the name of its lane.
     #[inline(always)]
-    pub(super) fn key(&self, message: &Message, tag: &Tag, epoch: &Epoch) -> KeyHash {
+    pub(in crate::pipeline::shard) fn key(
+        &self,
+        message: &Message,
+        tag: &Tag,
+        epoch: &Epoch,
+    ) -> KeyHash {
         match (tag.lane_name(message, epoch), message.key()) {
             (name @ LaneName::Key(_), _) => self.shared.keys.hash(name, Some(self.shard)),
             (LaneName::NoKeyOf(_) | LaneName::Alone(..), Some(key)) => {
@@ -96,7 +101,7 @@ impl Shard {
 
     /// Applies changes of flow control to the lanes: a breaker that has opened, released delays, a
     /// new rate limit per key, or new rules.
-    pub(super) fn sync_flow(&mut self, now: Instant) {
+    pub(in crate::pipeline::shard) fn sync_flow(&mut self, now: Instant) {
         let flow = &mut self.flow;
         if !flow.is_stale() {
             return;
@@ -110,8 +115,10 @@ impl Shard {
         if flow.view.rule_changes != before.rule_changes {
             flow.rules = flow.shared.rules();
             flow.ruled_rates.apply(&flow.rules, now);
-            self.lanes.set_rules(Some(Arc::clone(&flow.rules)).filter(|it| it.has_rulings()));
-            self.tenants.iter_mut().for_each(|it| it.rules_changed(flow.rules.has_rulings()));
+            self.lanes.set_rules(Some(Arc::clone(&flow.rules)).filter(|rules| rules.has_rulings()));
+            self.tenants
+                .iter_mut()
+                .for_each(|queues| queues.rules_changed(flow.rules.has_rulings()));
         }
         if flow.view.releases != before.releases {
             self.lanes.release_throttled(flow.view.releases.only_tenant_since(before.releases));
@@ -130,7 +137,8 @@ impl Shard {
         out: &mut Effects,
         acquire: impl FnOnce(usize) -> bool,
     ) -> Next {
-        let (ready, usual) = (self.lanes.ready_lanes(), self.scheduler.pace().messages());
+        let ready = self.lanes.ready_lanes();
+        let usual = self.scheduler.pace().messages();
         if self.flow.view.is_open {
             self.sort_all(now); // Any key may be chosen as the breaker's probe.
             self.purge_lanes(now, out);
@@ -213,8 +221,8 @@ impl Shard {
 
     /// Returns the running calls and the open tickets.
     pub(crate) fn running_calls(&self) -> impl Iterator<Item = RunningCall> {
-        let tickets = self.in_flight.outside().filter(|it| it.letter.is_none());
-        let tickets = tickets.map(|it| (Some(it.tag), it.since));
+        let tickets = self.in_flight.outside().filter(|active| active.letter.is_none());
+        let tickets = tickets.map(|ticket| (Some(ticket.tag), ticket.since));
         let calls = self.in_flight.calls().map(|(call, since)| (call.tags.first(), since));
         calls.chain(tickets).map(|(tag, started)| RunningCall {
             started,

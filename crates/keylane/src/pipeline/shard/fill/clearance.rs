@@ -10,8 +10,8 @@ use std::time::Instant;
 
 use keylane_source::{Message, Offset};
 
-use super::Shard;
-use super::lane::{Reason, Wait};
+use crate::pipeline::shard::Shard;
+use crate::pipeline::shard::lane::{Reason, Wait};
 use crate::pipeline::shared::chunk::{Route, Tag};
 use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::tenant::{Tenant, TenantId};

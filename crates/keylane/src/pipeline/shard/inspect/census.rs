@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use keylane_source::Offset;
 
-use super::Shard;
-use super::held::Held;
+use crate::pipeline::shard::Shard;
+use crate::pipeline::shard::held::Held;
 use crate::pipeline::shared::chunk::LaneName;
 use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::tenant::{Tenancy, TenantId, stable_hash};
@@ -47,7 +47,7 @@ pub(crate) struct OpenKey {
 /// The own keys of all messages that a lane has had. They are recorded only if the epoch
 /// [lists them](Epoch::lists_own_keys).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Spelling {
+pub(in crate::pipeline::shard) enum Spelling {
     Unrecorded,
     /// All had the key with this stable hash.
     One(u64),
@@ -56,7 +56,7 @@ pub(super) enum Spelling {
 
 impl Spelling {
     #[inline]
-    pub(super) fn add(&mut self, held: &Held) {
+    pub(in crate::pipeline::shard) fn add(&mut self, held: &Held) {
         let Held { message, tag, epoch, .. } = held;
         if epoch.lists_own_keys {
             let own = Self::One(tag.own_name(message, epoch).stable_hash(epoch.salt));
@@ -97,9 +97,12 @@ impl Shard {
             }
             name.stable_hash(epoch.salt)
         };
-        let in_flight = self.in_flight.messages().map(|it| (it.message, it.tag, it.epoch));
-        let returned = self.intake.returned().iter().map(|it| (&it.message, &it.tag, &*it.epoch));
-        for (message, tag, _) in in_flight.chain(returned).filter(|it| it.2.number == epoch.number)
+        let in_flight =
+            self.in_flight.messages().map(|active| (active.message, active.tag, active.epoch));
+        let returned =
+            self.intake.returned().iter().map(|held| (&held.message, &held.tag, &*held.epoch));
+        for (message, tag, _) in
+            in_flight.chain(returned).filter(|entry| entry.2.number == epoch.number)
         {
             let hash = hash(tag.listed_name(message, epoch));
             census.add(hash, message.offset());
@@ -115,7 +118,8 @@ impl Shard {
                 census.add(hash, first);
                 census.count(discarded - 1, 0);
             }
-            let (mut unlisted, mut next) = (lane.rest.total(), 0);
+            let mut unlisted = lane.rest.total();
+            let mut next = 0;
             for offset in lane.rest.offsets().take(depth) {
                 census.add(hash, offset);
                 (unlisted, next) = (unlisted - 1, offset.next().get());
@@ -145,7 +149,7 @@ impl Shard {
             let Some(first) = waiting.offsets().next().map(Offset::get) else { continue };
             census.count(waiting.total(), waiting.end());
             let Some(guests) = backlog.guests() else {
-                census.mixed_from = Some(census.mixed_from.map_or(first, |it| it.min(first)));
+                census.mixed_from = Some(census.mixed_from.map_or(first, |known| known.min(first)));
                 continue;
             };
             let from = (first, guests.len() == 0);
@@ -153,7 +157,7 @@ impl Shard {
                 let hash = stable_hash(tenant.name(), epoch.salt);
                 census.ids.insert(hash, tenant.id());
                 let listed = census.tenants.entry(hash);
-                listed.and_modify(|it| *it = from.min(*it)).or_insert(from);
+                listed.and_modify(|known| *known = from.min(*known)).or_insert(from);
             }
         }
     }

@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 
 use keylane_source::{Offset, QueueId};
 
-use super::Shard;
-use super::in_flight::Active;
-use super::lane::{Lane, LaneState, Reason, Wait};
 use crate::control::TenantState;
 use crate::pipeline::in_memory;
+use crate::pipeline::shard::Shard;
+use crate::pipeline::shard::in_flight::Active;
+use crate::pipeline::shard::lane::{Lane, LaneState, Reason, Wait};
 use crate::pipeline::shared::chunk::Tag;
 use crate::pipeline::shared::epoch::Epoch;
 
@@ -126,8 +126,8 @@ fn blocked_offset(lane: &Lane, now: Instant, until: Instant) -> Option<Offset> {
 impl Shard {
     /// Returns one past the epoch's highest offset that is in flight in this shard, or zero.
     pub(crate) fn in_flight_end(&self, epoch: &Epoch) -> u64 {
-        let own = self.in_flight.messages().filter(|it| it.epoch.number == epoch.number);
-        own.map(|it| it.message.offset().next().get()).max().unwrap_or(0)
+        let own = self.in_flight.messages().filter(|active| active.epoch.number == epoch.number);
+        own.map(|active| active.message.offset().next().get()).max().unwrap_or(0)
     }
 
     fn is_pinned(&self) -> bool {
@@ -167,7 +167,8 @@ impl Shard {
 
     /// Adds to the scan this shard's messages in flight, and the messages that cannot finish.
     pub(crate) fn scan(&self, epoch: &Epoch, scan: &mut LevelScan) {
-        let (now, is_pinned) = (scan.now, self.is_pinned());
+        let now = scan.now;
+        let is_pinned = self.is_pinned();
         if self.no_listener.is_some()
             || self.flow.shared.is_suspended(now)
             || (is_pinned && self.has_stalled_call(scan.stalled_after, now))
@@ -178,7 +179,7 @@ impl Shard {
         }
         let is_own = |of: &Epoch| of.number == epoch.number;
         for Active { message, tag, since, .. } in
-            self.in_flight.messages().filter(|it| is_own(it.epoch))
+            self.in_flight.messages().filter(|active| is_own(active.epoch))
         {
             let age = now.saturating_duration_since(since);
             if age >= scan.stalled_after || keeps_failing(tag, now) {
@@ -191,8 +192,10 @@ impl Shard {
         // would still be dropped from its call when the epoch ends.
         let calls = self.in_flight.calls().filter(|(call, _)| call.is_delivered());
         let called = calls.flat_map(|(call, _)| call.messages.iter().zip(call.epochs()));
-        let delivered = called.chain(self.in_flight.outside().map(|it| (it.message, it.epoch)));
-        let gaps = delivered.filter(|(it, of)| is_own(of) && epoch.is_below_ceiling(it.offset()));
+        let delivered =
+            called.chain(self.in_flight.outside().map(|active| (active.message, active.epoch)));
+        let gaps = delivered
+            .filter(|(message, of)| is_own(of) && epoch.is_below_ceiling(message.offset()));
         scan.delivered += gaps.count() as u64;
 
         for lane in self.lanes.iter().filter(|lane| lane.epoch == epoch.number) {
@@ -201,7 +204,7 @@ impl Shard {
             }
         }
         let tenants = self.tenants.iter().flat_map(|tenants| tenants.iter());
-        for tenant in tenants.filter(|it| it.denied > Some(TenantState::Limited)) {
+        for tenant in tenants.filter(|tenant| tenant.denied > Some(TenantState::Limited)) {
             let lanes = tenant.ready_lanes().filter_map(|at| self.lanes.first_of(at));
             let first = lanes.chain(tenant.backlogs.iter().filter_map(|backlog| backlog.front()));
             for held in first.filter(|held| is_own(&held.epoch)) {
@@ -227,9 +230,9 @@ impl Shard {
         queue: QueueId,
         grace: Grace,
     ) -> Option<(Instant, &'static str)> {
-        let own = self.in_flight.messages().filter(|it| it.epoch.queue == queue);
-        let time = |it: Active<'_>| match grace.began < it.since + grace.stalled_after {
-            true if it.letter.is_some() => (grace.letters, "revoke_timeout"),
+        let own = self.in_flight.messages().filter(|active| active.epoch.queue == queue);
+        let time = |active: Active<'_>| match grace.began < active.since + grace.stalled_after {
+            true if active.letter.is_some() => (grace.letters, "revoke_timeout"),
             true => (grace.calls, "call_timeout"),
             false => (CANCEL_GRACE.min(grace.calls), "stall_after"),
         };

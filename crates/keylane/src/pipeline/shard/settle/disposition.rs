@@ -4,14 +4,14 @@ use std::sync::Arc;
 
 use keylane_source::DeadLetterReason;
 
-use super::lane::Wait;
 use crate::config::{Exhausted, Refused};
 use crate::observer::EXHAUSTED;
+use crate::pipeline::shard::lane::Wait;
 use crate::pipeline::shared::epoch::Phase;
 
 /// The outcome of an unsuccessful message, before the policy and the epoch's phase are applied.
 #[derive(Debug)]
-pub(super) enum Fate {
+pub(in crate::pipeline::shard) enum Fate {
     /// The message should be retried, either at once or after this wait.
     Retry(Option<Wait>),
     Cancelled,

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::{Call, Shard, Verdict, Verdicts};
+use crate::pipeline::shard::{Call, Shard, Verdict, Verdicts};
 use crate::pipeline::shared::effects::Effects;
 
 /// The time after which a call of several messages is cut. Such a call is sized to take a twentieth
@@ -60,7 +60,7 @@ impl Shard {
         self.settle(&mut all, &mut verdicts, now, out);
     }
 
-    pub(super) fn take_remainder(&mut self, call: &mut Arc<Call>) -> usize {
+    pub(in crate::pipeline::shard) fn take_remainder(&mut self, call: &mut Arc<Call>) -> usize {
         self.stats.delivered += call.delivered();
         self.in_flight.take_remainder(call)
     }

@@ -20,7 +20,8 @@ fn the_oldest_message_skips_the_backlog_unless_its_tenant_awaits_a_notice() {
         let config = Config { shards: 1, tenants: Some(Tenants::by_topic()), ..Config::default() };
         let factory = listen::each(|_, _| Ok(Outcome::Done)).into_factory().unwrap();
         let parts = Parts::new(&Arc::new(config), SourceWaker::noop(), false, &factory, None);
-        let (mut shard, now) = (parts.shard_threads[0].home().shard.lock(), Clock.now());
+        let mut shard = parts.shard_threads[0].home().shard.lock();
+        let now = Clock.now();
         shard.sync_flow(now);
         let (queues, table) = shard.by_tenant();
         let tenant = table.named(b"orders");
@@ -30,10 +31,12 @@ fn the_oldest_message_skips_the_backlog_unless_its_tenant_awaits_a_notice() {
             queues.deny(0, TenantState::Limited);
         }
 
-        let (queue, mut tracker) = (QueueId::new("orders", 0), Tracker::new(Position::ZERO));
+        let queue = QueueId::new("orders", 0);
+        let mut tracker = Tracker::new(Position::ZERO);
         let label = Arc::new(Extra { tenant: Some(tenant), ..Extra::default() });
         let tag = Tag::new(Route::Spread, tracker.register(Offset::ZERO, 0, now), Some(label));
-        let (mut chunk, epoch) = (ChunkBuilder::default(), Arc::new(Epoch::new(queue, 1, 0, None)));
+        let mut chunk = ChunkBuilder::default();
+        let epoch = Arc::new(Epoch::new(queue, 1, 0, None));
         chunk.push(Message::new(queue, Offset::ZERO), tag, &epoch, tracker.page());
         shard.offer(chunk.take(now).unwrap());
 

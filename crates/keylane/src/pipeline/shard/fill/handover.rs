@@ -3,8 +3,8 @@
 
 use std::time::Instant;
 
-use super::Shard;
-use super::held::Held;
+use crate::pipeline::shard::Shard;
+use crate::pipeline::shard::held::Held;
 use crate::pipeline::shared::chunk::Chunk;
 use crate::pipeline::shared::effects::Effects;
 

@@ -8,8 +8,8 @@
 
 use std::time::Instant;
 
-use super::Shard;
-use super::held::Held;
+use crate::pipeline::shard::Shard;
+use crate::pipeline::shard::held::Held;
 use crate::pipeline::shared::effects::Effects;
 
 impl Shard {
@@ -27,7 +27,8 @@ impl Shard {
             // not keep the whole fetch buffer alive.
             chunk.detach();
             while let Some(run) = chunk.take_run() {
-                let (is_open, pulled_at) = (run.epoch.admits(now), chunk.pulled_at);
+                let is_open = run.epoch.admits(now);
+                let pulled_at = chunk.pulled_at;
                 for entry in chunk.take(run.len).filter(|_| is_open) {
                     let held = Held::restored(entry, &run, pulled_at);
                     if let Some(replaced) = self.lanes.park_newest(held) {

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use keylane_source::QueueId;
 
+use super::Fill;
 use super::clearance::is_fresh;
-use super::fill::Fill;
-use super::held::Held;
-use super::lane::{Lane, LaneState, Woken};
-use super::{CUT_AFTER, Call, Shard, Verdicts};
+use crate::pipeline::shard::held::Held;
+use crate::pipeline::shard::lane::{Lane, LaneState, Woken};
+use crate::pipeline::shard::{CUT_AFTER, Call, Shard, Verdicts};
 use crate::pipeline::shared::effects::Effects;
 
 /// When a shard estimates how many permits it could use, it counts at most this many messages in
@@ -21,7 +21,7 @@ const DEMAND_MAX: usize = 32;
 const ROTATION: usize = 32;
 
 /// How long a partial batch waits for more messages in a shard with [many running
-/// batches](super::ShardSettings::crowded_from).
+/// batches](crate::pipeline::shard::ShardSettings::crowded_from).
 const CROWDED_LINGER: Duration = Duration::from_millis(20);
 
 /// The result of asking a shard for its next call.
@@ -73,7 +73,8 @@ impl Shard {
         if returned == 0 && !self.lanes.has_ready() && self.tenants.is_none() {
             self.sort_pending(0, now);
         }
-        let tenants = self.tenants.as_ref().map_or(0, |it| it.callable_messages(DEMAND_MAX));
+        let tenants =
+            self.tenants.as_ref().map_or(0, |queues| queues.callable_messages(DEMAND_MAX));
         let demand = returned + self.lanes.ready_lanes() + self.intake.pending_messages() + tenants;
         if self.scheduler.rotates_keys()
             && ((demand == 0 && self.lanes.iter().next().is_none())
@@ -276,10 +277,12 @@ impl Shard {
         is_held_back: impl Fn(QueueId) -> bool,
         now: Instant,
     ) -> bool {
-        let lingers = self.scheduler.lingering_since().is_some_and(|it| now < it + self.linger());
+        let lingers =
+            self.scheduler.lingering_since().is_some_and(|since| now < since + self.linger());
         let ready = self.lanes.iter().filter(|lane| matches!(lane.state, LaneState::Ready));
         let backlogs = self.tenants.iter().flat_map(|tenants| tenants.backlogs());
-        let first = ready.filter_map(Lane::first).chain(backlogs.filter_map(|it| it.1.front()));
+        let first =
+            ready.filter_map(Lane::first).chain(backlogs.filter_map(|backlog| backlog.1.front()));
         let ends = lingers
             && (self.intake.messages().map(|(message, _)| message))
                 .chain(first.map(|held| &held.message))
@@ -300,13 +303,13 @@ impl Shard {
     }
 
     /// Returns the maximum number of messages of one lane in a call.
-    pub(super) fn per_lane(&self) -> usize {
+    pub(in crate::pipeline::shard) fn per_lane(&self) -> usize {
         if self.settings.distinct_keys { 1 } else { usize::MAX }
     }
 
     /// Returns how long a partial batch waits for more messages.
     #[inline]
-    pub(super) fn linger(&self) -> Duration {
+    pub(in crate::pipeline::shard) fn linger(&self) -> Duration {
         let is_crowded = self.running() >= self.settings.crowded_from;
         if is_crowded && self.settings.linger.is_zero() {
             CROWDED_LINGER
@@ -320,7 +323,7 @@ impl Shard {
     }
 
     /// Returns whether the listener takes batches that span lanes.
-    pub(super) fn batches_lanes(&self) -> bool {
+    pub(in crate::pipeline::shard) fn batches_lanes(&self) -> bool {
         !self.settings.per_message && !self.settings.one_lane
     }
 
@@ -356,7 +359,7 @@ impl Shard {
     }
 
     /// Returns the time until which running calls or a partial batch delay the next call.
-    pub(super) fn delayed_until(&self) -> Option<Instant> {
+    pub(in crate::pipeline::shard) fn delayed_until(&self) -> Option<Instant> {
         if let Some((_, until)) = self.exclusive_call() {
             return Some(until);
         }

@@ -7,15 +7,15 @@ use std::time::{Duration, Instant};
 use ahash::HashMap;
 use keylane_source::{Offset, QueueId};
 
-use super::{Shard, Verdict};
 use crate::outcome::TicketId;
 use crate::pipeline::flow::permits::Permit;
+use crate::pipeline::shard::{Shard, Verdict};
 use crate::pipeline::shared::effects::Effects;
 
 /// The permits of open tickets. The shard keeps them, so that it can release the permit of a ticket
 /// that is never settled.
 #[derive(Default)]
-pub(super) struct TicketPermits(HashMap<TicketId, Arc<Permit>>);
+pub(in crate::pipeline::shard) struct TicketPermits(HashMap<TicketId, Arc<Permit>>);
 
 impl fmt::Debug for TicketPermits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -34,7 +34,7 @@ impl Shard {
 
     /// Returns this message's ticket, from any epoch, if it has been open for at least the
     /// `overdue` duration.
-    pub(super) fn overdue_ticket(
+    pub(in crate::pipeline::shard) fn overdue_ticket(
         &self,
         queue: QueueId,
         offset: Offset,
@@ -49,7 +49,7 @@ impl Shard {
     }
 
     /// Settles a ticket on behalf of its holder. A later result from the holder counts as stale.
-    pub(super) fn end_ticket(
+    pub(in crate::pipeline::shard) fn end_ticket(
         &mut self,
         ticket: TicketId,
         verdict: Verdict,
@@ -71,12 +71,16 @@ impl Shard {
         let tickets = self.flow.tickets.iter();
         let mut deadlines: Vec<_> = tickets.map(|(id, start)| (*start + timeout, *id)).collect();
         deadlines.sort_unstable();
-        let (expired, open) = deadlines.split_at(deadlines.partition_point(|it| it.0 <= now));
+        let (expired, open) =
+            deadlines.split_at(deadlines.partition_point(|deadline| deadline.0 <= now));
         for &(_, ticket) in expired {
             let error = format!("ticket timed out after {timeout:?}");
             self.end_ticket(ticket, Verdict::failed(&error, None), now, out);
         }
         let calls = self.in_flight.calls().filter_map(|(call, _)| call.deadline());
-        calls.filter(|deadline| *deadline > now).chain(open.first().map(|it| it.0)).min()
+        calls
+            .filter(|deadline| *deadline > now)
+            .chain(open.first().map(|deadline| deadline.0))
+            .min()
     }
 }

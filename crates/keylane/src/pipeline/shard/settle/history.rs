@@ -6,8 +6,8 @@ use std::time::Instant;
 
 use keylane_source::Message;
 
-use super::admit::ShardFlow;
-use super::{Call, Shard, Verdict, Verdicts};
+use crate::pipeline::shard::fill::admit::ShardFlow;
+use crate::pipeline::shard::{Call, Shard, Verdict, Verdicts};
 use crate::pipeline::shared::chunk::Tag;
 use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::failure::{Input, Restored, Suspicion};
@@ -33,7 +33,8 @@ impl Shard {
         let waiting =
             self.lanes.iter().filter_map(|lane| lane.first()).chain(self.intake.returned());
         let waiting = waiting.map(|held| (&held.message, &held.tag, &*held.epoch));
-        let running = self.in_flight.messages().map(|it| (it.message, it.tag, it.epoch));
+        let running =
+            self.in_flight.messages().map(|active| (active.message, active.tag, active.epoch));
         for (message, tag, of) in waiting.chain(running) {
             let age = tag.failed_at().and_then(|_| {
                 tag.failure().failing_for(self.flow.shared.outage_time_of(tag, now), now)
@@ -80,7 +81,7 @@ pub(super) fn is_failure(verdict: &Verdict) -> bool {
 /// For a message that has just failed, restores how long it was failing in earlier epochs. This
 /// must happen before the failure is reported to flow control, so that an outage also resets the
 /// restored time.
-pub(super) fn restore(
+pub(in crate::pipeline::shard) fn restore(
     (message, tag, epoch): (&Message, &mut Tag, &Epoch),
     flow: &ShardFlow,
     now: Instant,

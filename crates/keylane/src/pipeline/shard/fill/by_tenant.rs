@@ -3,14 +3,14 @@
 use std::ops::Range;
 use std::time::Instant;
 
-use super::billing::Joined;
-use super::fill::Fill;
-use super::held::Held;
-use super::split::Batching;
-use super::tenants::{Slot, TenantQueues};
-use super::{Call, Shard};
+use super::Fill;
 use crate::control::TenantState;
 use crate::pipeline::flow::tenants::{Denial, Ended, Grant, Request, Role, Success, TenantTable};
+use crate::pipeline::shard::billing::Joined;
+use crate::pipeline::shard::held::Held;
+use crate::pipeline::shard::settle::split::Batching;
+use crate::pipeline::shard::tenants::{Slot, TenantQueues};
+use crate::pipeline::shard::{Call, Shard};
 use crate::pipeline::shared::chunk::Route;
 use crate::pipeline::shared::tenant::{Tenant, TenantId};
 
@@ -31,7 +31,7 @@ impl Shard {
     }
 
     /// Returns whether pending messages should move to the backlogs before a call needs them.
-    pub(super) fn reads_ahead(&self) -> bool {
+    pub(in crate::pipeline::shard) fn reads_ahead(&self) -> bool {
         self.tenants.as_ref().is_some_and(|queues| !queues.arrival_order.applies())
     }
 
@@ -52,7 +52,7 @@ impl Shard {
     }
 
     /// Moves pending messages to their tenants' backlogs.
-    pub(super) fn sort_by_tenant(&mut self, now: Instant) {
+    pub(in crate::pipeline::shard) fn sort_by_tenant(&mut self, now: Instant) {
         self.sort_some_by_tenant(usize::MAX, now);
     }
 
@@ -67,7 +67,8 @@ impl Shard {
             while most > 0
                 && let Some(mut run) = chunk.take_run()
             {
-                let (is_open, count) = (run.epoch.admits(now), run.len.min(most));
+                let is_open = run.epoch.admits(now);
+                let count = run.len.min(most);
                 for _ in 0..count {
                     let Some(entry) = chunk.take(1).next().filter(|_| is_open) else { continue };
                     let held = self.to_held(entry, &run, &chunk);
@@ -126,7 +127,8 @@ impl Shard {
     /// Fills the call for the first tenant that is admitted and has something to call. With mixed
     /// batches, further tenants fill the rest.
     pub(super) fn fill_by_tenant(&mut self, fill: &mut Fill<'_>) {
-        let (size, index) = (fill.size, self.settings.index);
+        let size = fill.size;
+        let index = self.settings.index;
         let mut crowded = Vec::new();
         let mut may_mix = false;
         while fill.call.is_empty() {
@@ -205,8 +207,10 @@ impl Shard {
         fill: &Fill<'_>,
     ) -> Option<(Slot, Tenant, Result<Grant, Denial>)> {
         self.sort_ready_lanes();
-        let (shard, is_outage) = (self.settings.index, self.is_outage());
-        let (joins, now) = (!fill.call.is_empty(), fill.now);
+        let shard = self.settings.index;
+        let is_outage = self.is_outage();
+        let joins = !fill.call.is_empty();
+        let now = fill.now;
         let (slot, tenant, rival) = self.by_tenant().0.next()?;
         // The tenant's first lane cannot join this batch. That lane cannot starve: the tenant's
         // usage does not grow, so the tenant soon starts a call of its own.
@@ -251,10 +255,12 @@ impl Shard {
     /// Adds an admitted tenant's messages to the call. If no message can run, the tenant's
     /// admission is refunded.
     fn take_turn(&mut self, slot: Slot, tenant: &Tenant, grant: Grant, fill: &mut Fill<'_>) {
-        let (start, index) = (fill.call.len(), self.settings.index);
+        let start = fill.call.len();
+        let index = self.settings.index;
         let is_probe = grant.is_probe || self.is_outage();
         let (queues, table) = self.by_tenant();
-        let (lanes_first, rule_changes) = (queues.begin_turn(slot), table.rule_changes());
+        let lanes_first = queues.begin_turn(slot);
+        let rule_changes = table.rule_changes();
         let first = queues.ready_of(slot).next();
         let lanes_first = lanes_first || first.is_some_and(|at| self.lanes.is_urgent(at));
         self.await_rules(rule_changes, fill.now);
@@ -284,7 +290,8 @@ impl Shard {
 
     // Adds messages from the tenant's ready lanes, and returns whether the call is complete.
     fn fill_from_tenants_lanes(&mut self, slot: Slot, fill: &mut Fill<'_>) -> bool {
-        let (mut passed, mut complete) = (Vec::new(), fill.room() == 0);
+        let mut passed = Vec::new();
+        let mut complete = fill.room() == 0;
         while !complete
             && passed.len() < self.settings.batch_max
             && let Some(at) = self.by_tenant().0.pop_ready(slot)
@@ -321,7 +328,7 @@ impl Shard {
 
     /// Counts a ticket, or a message that keeps running after its call was cut, as a running call
     /// of its tenant.
-    pub(super) fn extend_turn(&mut self, tenant: Option<Tenant>, now: Instant) {
+    pub(in crate::pipeline::shard) fn extend_turn(&mut self, tenant: Option<Tenant>, now: Instant) {
         let Some(tenant) = tenant else { return };
         let (queues, table) = self.by_tenant();
         queues.extend(&tenant);
@@ -331,7 +338,13 @@ impl Shard {
     /// Records the listener time of an ended call in its tenants' usage. `first` is the tenant of
     /// the call's first message.
     #[inline(never)]
-    pub(super) fn end_turns(&mut self, first: &Tenant, call: &Call, since: Instant, now: Instant) {
+    pub(in crate::pipeline::shard) fn end_turns(
+        &mut self,
+        first: &Tenant,
+        call: &Call,
+        since: Instant,
+        now: Instant,
+    ) {
         let took = now.saturating_duration_since(since);
         if !self.end_in_arrival_order(first, call, took, now) {
             return;
@@ -354,7 +367,12 @@ impl Shard {
         }
     }
 
-    pub(super) fn end_turn(&mut self, tenant: &Tenant, ended: Ended, now: Instant) {
+    pub(in crate::pipeline::shard) fn end_turn(
+        &mut self,
+        tenant: &Tenant,
+        ended: Ended,
+        now: Instant,
+    ) {
         let has_futures = self.settings.has_futures;
         let (queues, table) = self.by_tenant();
         // An async task can use the capacity that its call has freed at once, without waiting for
@@ -364,7 +382,7 @@ impl Shard {
 
     /// Returns whether a notice from the tenant table is pending, or a backlog has to be checked
     /// against the rules.
-    pub(super) fn has_tenant_updates(&self) -> bool {
+    pub(in crate::pipeline::shard) fn has_tenant_updates(&self) -> bool {
         let table = self.flow.shared.tenants.as_ref();
         let both = self.tenants.as_ref().zip(table);
         both.is_some_and(|(queues, table)| {

@@ -8,12 +8,12 @@ use bytes::Bytes;
 use keylane_source::{DeadLetter, DeadLetterReason, Offset, QueueId};
 
 use super::disposition::{Disposition, Fate, Policy, decide};
-use super::held::Held;
-use super::lane::{Letter, Reason, Wait};
-use super::retry::Retry;
-use super::verdict::Scope;
-use super::{Shard, ShardSettings, Verdict};
 use crate::observer::Event;
+use crate::pipeline::shard::held::Held;
+use crate::pipeline::shard::lane::{Letter, Reason, Wait};
+use crate::pipeline::shard::retry::Retry;
+use crate::pipeline::shard::verdict::Scope;
+use crate::pipeline::shard::{Shard, ShardSettings, Verdict};
 use crate::pipeline::shared::chunk::Tag;
 use crate::pipeline::shared::effects::Effects;
 use crate::pipeline::shared::failure::{Exhaustion, Input, Limits};
@@ -24,14 +24,14 @@ use crate::time::LONGEST;
 const POSTPONE_MIN: Duration = Duration::from_millis(1);
 
 /// A failed attempt.
-pub(super) struct Failure {
+pub(in crate::pipeline::shard) struct Failure {
     error: Arc<str>,
     requested_delay: Option<Duration>,
     panicked: bool,
 }
 
 impl Failure {
-    pub(super) fn of(error: Arc<str>) -> Self {
+    pub(in crate::pipeline::shard) fn of(error: Arc<str>) -> Self {
         Self { error, requested_delay: None, panicked: false }
     }
 }
@@ -120,7 +120,7 @@ impl Shard {
     }
 
     /// Dead-letters a message at the listener's request.
-    pub(super) fn dead_letter(
+    pub(in crate::pipeline::shard) fn dead_letter(
         &mut self,
         mut held: Held,
         reason: DeadLetterReason,
@@ -139,7 +139,7 @@ impl Shard {
     }
 
     /// Counts a failed attempt, then schedules the retry or handles the exhausted message.
-    pub(super) fn fail(
+    pub(in crate::pipeline::shard) fn fail(
         &mut self,
         mut held: Held,
         failure: Failure,
@@ -155,7 +155,8 @@ impl Shard {
         });
         self.stats.failed += 1;
         self.stats.panicked(panicked);
-        let (attempts, shard) = (held.attempts(), self.settings.index);
+        let attempts = held.attempts();
+        let shard = self.settings.index;
         let delay = retry.and_then(Retry::delay);
         let is_kept = held.epoch.phase().keeps_unfinished();
         let again_in = delay.filter(|_| is_kept && !self.draining);
@@ -181,7 +182,7 @@ impl Shard {
 
     /// Applies the failure policy to a message without attempts left, unless flow control grants a
     /// further attempt.
-    pub(super) fn exhaust(
+    pub(in crate::pipeline::shard) fn exhaust(
         &mut self,
         mut held: Held,
         Failure { error, requested_delay, .. }: Failure,
@@ -221,12 +222,19 @@ impl Shard {
         self.dispose(held, Fate::Retry(wait), now, out);
     }
 
-    pub(super) fn dispose(&mut self, held: Held, fate: Fate, now: Instant, out: &mut Effects) {
+    pub(in crate::pipeline::shard) fn dispose(
+        &mut self,
+        held: Held,
+        fate: Fate,
+        now: Instant,
+        out: &mut Effects,
+    ) {
         if let Some(claim) = held.tag.claim() {
             claim.release();
         }
         let ShardSettings { failure, refused, has_sink, .. } = self.settings;
-        let (phase, exhausted) = (held.epoch.phase(), failure.exhausted);
+        let phase = held.epoch.phase();
+        let exhausted = failure.exhausted;
         match decide(fate, phase, self.draining, Policy { exhausted, refused, has_sink }) {
             Disposition::Requeue(wait) => self.lanes.requeue(held, wait),
             Disposition::Skip(reason) => self.skip(&held, reason, out),
@@ -249,7 +257,7 @@ impl Shard {
 
     /// Sends a dead letter to the sink. If `follows` is set, the dead letter is settled together
     /// with the previous dead letter.
-    pub(super) fn send_letter(
+    pub(in crate::pipeline::shard) fn send_letter(
         &mut self,
         held: Held,
         (letter, follows): (Letter, bool),
@@ -259,7 +267,8 @@ impl Shard {
         let mut dead =
             DeadLetter::new(held.message.clone(), held.attempts(), letter.reason.clone());
         dead.routing_key = held.tag.custom_key(&held.message).map(Bytes::copy_from_slice);
-        dead.tenant = held.tag.tenant().map(|it| it.name().clone()).filter(|it| !it.is_empty());
+        dead.tenant =
+            held.tag.tenant().map(|tenant| tenant.name().clone()).filter(|name| !name.is_empty());
         self.lanes.block_until_settled(&held);
         out.letters.push((self.in_flight.open_letter(held, letter, follows, now), dead));
     }
@@ -270,14 +279,19 @@ impl Shard {
         self.lanes.release(held);
     }
 
-    pub(super) fn report_skipped(&mut self, held: &Held, reason: String, out: &mut Effects) {
+    pub(in crate::pipeline::shard) fn report_skipped(
+        &mut self,
+        held: &Held,
+        reason: String,
+        out: &mut Effects,
+    ) {
         let (queue, offset, key) = self.name(held);
         self.stats.skipped += 1;
         out.events.push(Event::Skipped { queue, offset, key, attempts: held.attempts(), reason });
     }
 
     /// Returns the queue, offset and key that identify a message in events.
-    pub(super) fn name(&self, held: &Held) -> (QueueId, Offset, ShownKey) {
+    pub(in crate::pipeline::shard) fn name(&self, held: &Held) -> (QueueId, Offset, ShownKey) {
         (held.epoch.queue, held.message.offset(), self.show(held.message.key()))
     }
 }

@@ -2,15 +2,15 @@
 
 use keylane_source::Message;
 
-use super::Shard;
-use super::waiting::Waiting;
 use crate::config::Rule;
+use crate::pipeline::shard::Shard;
+use crate::pipeline::shard::waiting::Waiting;
 use crate::pipeline::shared::chunk::Tag;
 
 impl Shard {
     pub(crate) fn count_matches(&self, rule: &Rule) -> usize {
         let covers = |message: &Message, tag: &Tag| {
-            rule.covers(message, tag.routing_key(message), tag.tenant().map(|it| it.name()))
+            rule.covers(message, tag.routing_key(message), tag.tenant().map(|tenant| tenant.name()))
         };
         let in_waiting = |waiting: &Waiting| {
             let mut matches = 0;
@@ -24,7 +24,8 @@ impl Shard {
             // Spilled messages are not read. Assume that they match if the last one in memory does.
             matches + if is_covered { waiting.total() - in_memory } else { 0 }
         };
-        let mut matches = self.in_flight.messages().filter(|it| covers(it.message, it.tag)).count();
+        let mut matches =
+            self.in_flight.messages().filter(|active| covers(active.message, active.tag)).count();
         matches += self.intake.messages().filter(|(message, tag)| covers(message, tag)).count();
         for lane in self.lanes.iter() {
             matches += lane.head.iter().filter(|held| covers(&held.message, &held.tag)).count();

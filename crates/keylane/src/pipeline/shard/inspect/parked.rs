@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use ahash::HashMap;
 use keylane_source::Offset;
 
-use super::Shard;
-use super::in_flight::Active;
-use super::lane::LaneState;
-use super::waiting::{Size, SpillPlan, Waiting};
+use crate::pipeline::shard::Shard;
+use crate::pipeline::shard::in_flight::Active;
+use crate::pipeline::shard::lane::LaneState;
+use crate::pipeline::shard::waiting::{Size, SpillPlan, Waiting};
 use crate::report::ShownKey;
 
 /// The memory that a key waiting for a retry uses for its lane and its table entries. This excludes
@@ -118,7 +118,8 @@ impl Shard {
             }
             if let Some(head) = lane.head.as_deref() {
                 let mut size = Size::of(head);
-                size.overhead += LANE_OVERHEAD + head.tag.last_error().map_or(0, |it| it.len());
+                size.overhead +=
+                    LANE_OVERHEAD + head.tag.last_error().map_or(0, |error| error.len());
                 sweep.heads_memory += size.memory();
                 sweep.epochs.entry(lane.epoch).or_default().heads += size;
             }
@@ -134,7 +135,8 @@ impl Shard {
             if found.longest.as_ref().is_none_or(|longest| longest.messages < messages)
                 && let Some(first) = lane.first()
             {
-                let (key, offset) = (self.routing_key(first), first.message.offset());
+                let key = self.routing_key(first);
+                let offset = first.message.offset();
                 found.longest = Some(Longest { messages, key, offset });
             }
         }
@@ -180,9 +182,11 @@ impl Shard {
         });
         let mut blocked = HashMap::default();
         for (tag, memory) in
-            lanes.chain(self.in_flight.outside().map(|it| (it.tag, outside_memory(it))))
+            lanes.chain(self.in_flight.outside().map(|active| (active.tag, outside_memory(active))))
         {
-            tag.tenant().into_iter().for_each(|it| *blocked.entry(it.id()).or_default() += memory);
+            tag.tenant()
+                .into_iter()
+                .for_each(|tenant| *blocked.entry(tenant.id()).or_default() += memory);
         }
         tenants.spill(plan, &blocked) || has_loaded
     }

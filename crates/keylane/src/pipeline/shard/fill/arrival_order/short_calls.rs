@@ -44,8 +44,12 @@ pub(super) struct ShortCalls {
 
 impl ShortCalls {
     /// Returns `None` if there are too few workers per shard.
-    pub(super) fn new((workers, shards): (usize, usize), now: Instant) -> Option<Self> {
-        let (short, calls_max) = (short_for(workers), (workers - workers / 16) / shards);
+    pub(in crate::pipeline::shard) fn new(
+        (workers, shards): (usize, usize),
+        now: Instant,
+    ) -> Option<Self> {
+        let short = short_for(workers);
+        let calls_max = (workers - workers / 16) / shards;
         let new = Self {
             short,
             calls_max,

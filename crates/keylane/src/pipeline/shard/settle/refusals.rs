@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 
 use keylane_source::DeadLetterReason;
 
-use super::Shard;
-use super::dispose::Failure;
-use super::held::Held;
-use super::lane::{Lane, Reason, Watch};
-use super::retry::{MALFORMED_CHECK_MAX, Retry, malformed_delay};
-use super::verdict::{Cause, Refusal};
+use super::resolve::Failure;
 use crate::observer::Event;
 use crate::pipeline::flow::admission::Ground;
+use crate::pipeline::shard::Shard;
+use crate::pipeline::shard::held::Held;
+use crate::pipeline::shard::lane::{Lane, Reason, Watch};
+use crate::pipeline::shard::retry::{MALFORMED_CHECK_MAX, Retry, malformed_delay};
+use crate::pipeline::shard::verdict::{Cause, Refusal};
 use crate::pipeline::shared::effects::Effects;
 use crate::pipeline::shared::failure::Input;
 
@@ -143,7 +143,12 @@ impl Shard {
     }
 
     /// Checks, without a call, whether a message's wait is over.
-    pub(super) fn check_watch(&mut self, held: Held, watch: Watch, now: Instant) {
+    pub(in crate::pipeline::shard) fn check_watch(
+        &mut self,
+        held: Held,
+        watch: Watch,
+        now: Instant,
+    ) {
         if !held.epoch.admits(now) || self.lanes.is_ruled(&held) {
             return self.lanes.requeue(held, None); // The ended epoch or the rule applies next.
         }

@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 use keylane_source::{DeadLetterReason, Message};
 use smallvec::SmallVec;
 
-use super::admit::ShardFlow;
-use super::held::Held;
-use super::verdict::{Cause, Scope};
-use super::{Call, Shard, Verdict, Verdicts};
 use crate::outcome::TicketId;
 use crate::pipeline::flow::KeyHash;
 use crate::pipeline::flow::admission::{Flow, Ground};
 use crate::pipeline::flow::report::{CallReport, FailedMessage};
+use crate::pipeline::shard::fill::admit::ShardFlow;
+use crate::pipeline::shard::held::Held;
+use crate::pipeline::shard::verdict::{Cause, Scope};
+use crate::pipeline::shard::{Call, Shard, Verdict, Verdicts};
 use crate::pipeline::shared::chunk::Tag;
 use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::failure::{Exhaustion, Input, Observation, Reported};
@@ -146,7 +146,12 @@ impl ShardFlow {
 
     /// Counts a call's successful messages for the consumer and for their topics.
     #[inline]
-    pub(super) fn count_successes(&self, call: &Call, verdicts: &Verdicts, started: Instant) {
+    pub(in crate::pipeline::shard) fn count_successes(
+        &self,
+        call: &Call,
+        verdicts: &Verdicts,
+        started: Instant,
+    ) {
         if !self.shared.counts_successes {
             return;
         }
@@ -258,7 +263,10 @@ impl ShardFlow {
             } else {
                 self.record_tenants_success(&call.tags[messages.clone()], start..now);
             }
-            return self.shared.keys.record_successes(messages.map(|it| self.key_at(call, it)));
+            return self
+                .shared
+                .keys
+                .record_successes(messages.map(|index| self.key_at(call, index)));
         }
         let timing = Timing { start, took, is_late, now };
         if call.billing.is_mixed() && verdicts.whole.is_none() {
@@ -273,9 +281,12 @@ impl ShardFlow {
     #[cold]
     fn record_mixed(&mut self, call: &mut Call, verdicts: &mut Verdicts, timing: Timing) {
         let verdict = |index| verdicts.all.get(index).unwrap_or(&Verdict::Done);
-        let successes = |part: Range<usize>| part.filter(|&it| verdict(it).is_success()).count();
-        let is_failure = |it| matches!(verdict(it), Verdict::Failed { .. } | Verdict::Refused(_));
-        let is_postponed = |it| matches!(verdict(it), Verdict::Postponed(_) | Verdict::Held(..));
+        let successes =
+            |part: Range<usize>| part.filter(|&index| verdict(index).is_success()).count();
+        let is_failure =
+            |index| matches!(verdict(index), Verdict::Failed { .. } | Verdict::Refused(_));
+        let is_postponed =
+            |index| matches!(verdict(index), Verdict::Postponed(_) | Verdict::Held(..));
         let mut parts: Vec<_> = call.billing.parts(call.len()).collect();
         parts.sort_by_cached_key(|part| {
             let has = |result: &dyn Fn(usize) -> bool| part.clone().any(result);
@@ -299,7 +310,8 @@ impl ShardFlow {
         part: Part,
         Timing { start, took, is_late, now }: Timing,
     ) {
-        let keys: SmallVec<[_; 1]> = messages.clone().map(|it| self.key_at(call, it)).collect();
+        let keys: SmallVec<[_; 1]> =
+            messages.clone().map(|index| self.key_at(call, index)).collect();
         let mut report = CallReport::new(start, took, is_late, &mut self.latency);
         match part {
             Part::Main { other_successes } => report.other_successes = other_successes,
