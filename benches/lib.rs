@@ -10,11 +10,11 @@ use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use keylane_harness::memory::MemoryTopic;
 use keylane_source::{
     FetchLimits, HeadersBuilder, Message, MessageParts, Offset, QueueId, SeekTo, Source,
     SourceEvent,
 };
-use keylane_testkit::memory::MemoryTopic;
 
 pub use by_hand::by_hand;
 pub use traffic::TrafficTap;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use benches::{interleave, measure};
 use keylane::{Consumer, IntoListener, Message, Outcome, listen};
-use keylane_testkit::memory::MemoryTopic;
+use keylane_harness::memory::MemoryTopic;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use benches::{Usage, median};
 use keylane::{BoxError, Message};
+use keylane_harness::memory::MemoryTopic;
 use keylane_service::{Call, Service, Settings};
-use keylane_testkit::memory::MemoryTopic;
 use stats_alloc::{INSTRUMENTED_SYSTEM, StatsAlloc};
 
 #[global_allocator]

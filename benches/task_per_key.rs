@@ -20,7 +20,7 @@ use std::time::Duration;
 use benches::pull;
 use bytes::Bytes;
 use keylane::{Consumer, Message, Outcome, listen};
-use keylane_testkit::memory::MemoryTopic;
+use keylane_harness::memory::MemoryTopic;
 use runner::{COMPARED, TaskPerKey, async_listener, compare, consume, measured_or};
 use tokio::runtime::Runtime;
 use tokio::task::JoinSet;

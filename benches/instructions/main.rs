@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use benches::{topic_of, topic_with_headers};
-use keylane_testkit::memory::{MemorySource, MemoryTopic};
+use keylane_harness::memory::{MemorySource, MemoryTopic};
 use keylane_verify::parts::{Committing, Inline, Options, Tracking};
 use keylane_verify::{Message, Outcome, listen};
 

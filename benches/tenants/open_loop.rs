@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use keylane::{
     Bytes, CircuitBreaker, Consumer, DeadLetterBudget, FailurePolicy, Message, Outcome, listen,
 };
-use keylane_testkit::arrivals::{Arrival, Arrivals};
+use keylane_harness::arrivals::{Arrival, Arrivals};
 use keylane_testkit::dead_letters::MemoryDeadLetters;
 use keylane_testkit::tap::Tap;
 

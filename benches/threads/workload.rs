@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use keylane_testkit::workload::{Keys, mix};
+use keylane_harness::workload::{Keys, mix};
 
 use crate::KEYS;
 

@@ -7,7 +7,7 @@ use keylane::{
     Adaptive, CircuitBreaker, Consumer, ConsumerBuilder, Exhausted, FailurePolicy, Limits, Mode,
     NoKey, OutOfRange, Outcome, Rate, StartFrom, Tenants, listen,
 };
-use keylane_testkit::memory::MemoryTopic;
+use keylane_harness::memory::MemoryTopic;
 
 /// The timeout for stopping a consumer that has three messages to process.
 const STOP: Duration = Duration::from_secs(40);

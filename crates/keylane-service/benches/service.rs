@@ -30,8 +30,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use keylane_harness::memory::MemoryTopic;
 use keylane_service::{Bytes, Message, Outcome, Service, Settings};
-use keylane_testkit::memory::MemoryTopic;
 use tokio::runtime::Runtime;
 
 const KEYS: usize = 10_000;

@@ -11,13 +11,7 @@
 //! | [`guarantee`] | a checker per guarantee | feed them your own events |
 //! | [`tap`] | middleware for a source | observe or change its calls |
 //! | [`journal`] | an event file that processes share | check a whole group |
-//! | [`members`] | group members as child processes | kill some of them |
-//! | [`process`] | a child process that ends with its test | stop, signal or kill a program |
-//! | [`workload`] | seeded keys, sizes, work and faults | generate load |
-//! | [`memory`] | a fast in-memory source | measure throughput |
-//! | [`arrivals`] | a source with scheduled arrivals | measure latency |
 //! | [`conformance`] | the rules for every source, as tests | write an adaptor |
-//! | [`faults`] | a fault-injecting proxy, a fault matrix, a health property | test an adaptor under network and broker faults |
 //!
 //! # Example
 //!
@@ -96,22 +90,12 @@
 //! [keylane]: https://docs.rs/keylane
 #![forbid(unsafe_code)]
 
-pub mod arrivals;
 pub mod conformance;
 pub mod dead_letters;
-pub mod faults;
 pub mod guarantee;
 pub mod journal;
-#[doc(hidden)]
-pub mod logs;
-pub mod members;
-pub mod memory;
 pub mod outputs;
-pub mod process;
 pub mod recorder;
 pub mod script;
-#[doc(hidden)]
-pub mod skip;
 pub mod tap;
 pub mod wait;
-pub mod workload;

@@ -9,8 +9,8 @@ use std::collections::{BinaryHeap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use keylane_harness::arrivals::{Arrival, Arrivals};
 use keylane_source::Message;
-use keylane_testkit::arrivals::{Arrival, Arrivals};
 
 use crate::config::Config;
 use crate::listener::{IntoListener, listen};

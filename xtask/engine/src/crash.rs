@@ -19,10 +19,10 @@ use std::thread;
 use std::time::Duration;
 
 use clap::Args;
+use keylane_harness::process::Process;
+use keylane_harness::workload::{Prng, mix};
 use keylane_testkit::guarantee::MemberId;
 use keylane_testkit::journal::{Journal, Reader};
-use keylane_testkit::process::Process;
-use keylane_testkit::workload::{Prng, mix};
 
 use crate::interrupt::{self, TemporaryFolder};
 use crate::outcome::{EXIT_STATUS, Ended, Failure, say};

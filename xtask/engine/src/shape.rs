@@ -1,7 +1,7 @@
 //! Key layouts that cause head-of-line blocking, for `load` and `peers`.
 
 use bytes::Bytes;
-use keylane_testkit::workload::{Keys, mix};
+use keylane_harness::workload::{Keys, mix};
 
 const BURST_KEY: &[u8] = b"burst";
 /// The prefix of keys whose messages fail. `ParallelPeer.java` has it too.

@@ -1,4 +1,4 @@
-//! Detects tests that skipped themselves with `keylane_testkit::skipped!`.
+//! Detects tests that skipped themselves with `keylane_harness::skipped!`.
 //!
 //! A test that lacks its broker or tool reports the environment variable that it needs, and passes.
 //! The stage responsible for the test sets that variable, so a skip in that stage is an error.

@@ -40,7 +40,8 @@ const MODES: [&str; 3] = [
 
 /// The crates that are not published. The other crates must not refer to `docs/`, because their
 /// packages do not contain it.
-const UNPUBLISHED: [&str; 4] = ["example-bank", "keylane-docs", "keylane-fuzz", "keylane-verify"];
+const UNPUBLISHED: [&str; 5] =
+    ["example-bank", "keylane-docs", "keylane-fuzz", "keylane-harness", "keylane-verify"];
 
 /// Returns all violations in one file.
 pub(super) fn check(file: &str, text: &str) -> Vec<Finding> {
@@ -92,7 +93,7 @@ fn each_line(file: &str, line: &str, found: &mut dyn FnMut(String)) {
         }
     }
     if file.contains("/tests/") && line.contains("println!(\"skipped:") {
-        found("CI would not notice this skip: use `keylane_testkit::skipped!`".to_owned());
+        found("CI would not notice this skip: use `keylane_harness::skipped!`".to_owned());
     }
     let columns = line.chars().count();
     let most = if line.trim_start().starts_with("//") { COMMENT_MAX } else { COLUMNS_MAX };

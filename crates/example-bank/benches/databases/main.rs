@@ -18,7 +18,7 @@ mod support;
 
 use keylane::BoxError;
 use keylane::kafka::KafkaProducer;
-use keylane_testkit::workload::Keys;
+use keylane_harness::workload::Keys;
 use postgres::{Client, NoTls};
 
 use run::{Measured, Run};

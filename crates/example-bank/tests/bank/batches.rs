@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use example_bank::{connect, consume};
 use keylane::{Consumer, Message, Offset, QueueId};
+use keylane_harness::memory::MemoryTopic;
+use keylane_harness::workload::Keys;
 use keylane_testkit::dead_letters::MemoryDeadLetters;
-use keylane_testkit::memory::MemoryTopic;
-use keylane_testkit::workload::Keys;
 
 use crate::database::Database;
 use crate::recipes::entry;

@@ -1,8 +1,8 @@
 //! Both recipes keep every balance exact on both brokers: through kills, a database restart, a
 //! frozen owner and a restored backup. Each fault hits a member during a call.
 
-use keylane_testkit::process::{Process, signal};
-use keylane_testkit::workload::Keys;
+use keylane_harness::process::{Process, signal};
+use keylane_harness::workload::Keys;
 
 use crate::database::Database;
 use crate::group::{Broker, Group, QUEUES, run_if_member};

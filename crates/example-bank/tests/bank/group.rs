@@ -7,8 +7,8 @@ use keylane::kafka::{ClientProperties, KafkaProducer, KafkaSource, KafkaTopics};
 use keylane::rocketmq::{Client, Config, KeyFrom, Outgoing, RocketMqSource, RocketMqTopics};
 use keylane::source::{Source, TopicClient};
 use keylane::{Consumer, FailurePolicy, listen};
+use keylane_harness::process::{Process, test_command, wait_for_stop_request};
 use keylane_testkit::dead_letters::MemoryDeadLetters;
-use keylane_testkit::process::{Process, test_command, wait_for_stop_request};
 
 use crate::support::{Draft, Recipe, produce, unique_name};
 use crate::until;

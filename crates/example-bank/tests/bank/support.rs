@@ -7,7 +7,7 @@ use std::time::UNIX_EPOCH;
 use example_bank::{Pool, ids, offsets};
 use keylane::kafka::{KafkaProducer, Record};
 use keylane::{BatchOutcome, BoxError, Message};
-use keylane_testkit::workload::{Keys, Prng};
+use keylane_harness::workload::{Keys, Prng};
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Recipe {

@@ -18,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Returns the broker's address and a unique topic name, or `None` if the variable is not set.
 pub(crate) fn broker(variable: &str) -> Option<(String, String)> {
     let address =
-        std::env::var(variable).inspect_err(|_| keylane_testkit::skipped!("{variable} is not set"));
+        std::env::var(variable).inspect_err(|_| keylane_harness::skipped!("{variable} is not set"));
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     Some((address.ok()?, format!("cli-{}", now.as_nanos())))
 }

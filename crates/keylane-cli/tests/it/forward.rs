@@ -35,9 +35,9 @@ use std::fs::File;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use keylane_harness::process::Process;
 use keylane_log::{Log, Record};
 use keylane_source::Message;
-use keylane_testkit::process::Process;
 use keylane_testkit::wait;
 use tokio::net::TcpSocket;
 

@@ -4,9 +4,9 @@ use std::collections::HashSet;
 use std::fs;
 use std::path::Path;
 
+use keylane_harness::process::Process;
 use keylane_log::{Log, LogDeadLetters, Record};
 use keylane_source::{Message, Offset, QueueId};
-use keylane_testkit::process::Process;
 use serde_json::json;
 
 use crate::scenario::{Scenario, dead_letter, read_all};

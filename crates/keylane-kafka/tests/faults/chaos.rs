@@ -12,9 +12,9 @@ use std::collections::HashSet;
 use std::mem::discriminant;
 use std::time::{Duration, SystemTime};
 
-use keylane_testkit::faults::{self, Target};
-use keylane_testkit::process::signal;
-use keylane_testkit::workload::Prng;
+use keylane_harness::faults::{self, Target};
+use keylane_harness::process::signal;
+use keylane_harness::workload::Prng;
 
 use crate::cluster::{self, CLUSTER, NODES, OFFSETS_TOPIC, TRANSACTIONS_TOPIC, pid_of};
 use crate::consumer::Assignment::{
@@ -111,7 +111,7 @@ fn groups_survive_a_rolling_restart_and_a_coordinator_move() {
 #[test]
 fn groups_survive_a_seeded_schedule_of_faults() {
     if !is_deep() {
-        return keylane_testkit::skipped!("KEYLANE_DEEP is not 1");
+        return keylane_harness::skipped!("KEYLANE_DEEP is not 1");
     }
     let Some(_cluster) = cluster::reserve() else { return };
     let number = |name| std::env::var(name).ok().map(|value| value.parse::<u64>().expect(name));
@@ -135,7 +135,7 @@ fn the_schedule_of_the_deep_run_has_all_eleven_kinds_of_fault() {
 #[test]
 fn groups_survive_every_membership_fault() {
     if !is_deep() {
-        return keylane_testkit::skipped!("KEYLANE_DEEP is not 1");
+        return keylane_harness::skipped!("KEYLANE_DEEP is not 1");
     }
     let Some(_cluster) = cluster::reserve() else { return };
     let mut run = Run::start(&SETUPS[..6], Timing::SHORT, Duration::from_secs(45));
@@ -152,7 +152,7 @@ fn groups_survive_every_membership_fault() {
 #[test]
 fn outputs_survive_a_kill_a_cut_and_an_outage_of_their_destination() {
     if !is_deep() {
-        return keylane_testkit::skipped!("KEYLANE_DEEP is not 1");
+        return keylane_harness::skipped!("KEYLANE_DEEP is not 1");
     }
     let Some(_cluster) = cluster::reserve() else { return };
     let setups = [Eager, Cooperative, Kip848, StaticEager].map(Outputs);
@@ -167,7 +167,7 @@ fn outputs_survive_a_kill_a_cut_and_an_outage_of_their_destination() {
 #[test]
 fn groups_survive_membership_faults_at_the_default_timeouts() {
     if !is_deep() {
-        return keylane_testkit::skipped!("KEYLANE_DEEP is not 1");
+        return keylane_harness::skipped!("KEYLANE_DEEP is not 1");
     }
     let Some(_cluster) = cluster::reserve() else { return };
     let mut run = Run::start(&SETUPS[..6], Timing::DEFAULT, Duration::from_secs(120));

@@ -50,7 +50,7 @@ pub(crate) fn share() -> Option<File> {
 /// Locks are files because nextest runs each test in its own process.
 fn lock_file(name: &str) -> Option<File> {
     let Some(folder) = folder() else {
-        keylane_testkit::skipped!("KEYLANE_KAFKA_CLUSTER is not set");
+        keylane_harness::skipped!("KEYLANE_KAFKA_CLUSTER is not set");
         return None;
     };
     std::fs::create_dir_all(&folder).unwrap();

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use keylane::{Consumer, Event, Outcome, StartFrom, listen};
+use keylane_harness::faults::{HealthSample, Hook, Member, Proxy};
 use keylane_kafka::{KafkaDeadLetters, KafkaProducer, KafkaSource, KafkaSourceBuilder};
 use keylane_source::{Message, Output};
-use keylane_testkit::faults::{HealthSample, Hook, Member, Proxy};
 use parking_lot::Mutex;
 
 use crate::topics::output_topic;

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use keylane::StartFrom;
+use keylane_harness::faults::{Diagnosis, Fault, Fixture, Ledger, Proxy, Target};
 use keylane_source::{Message, QueueId, SeekTo};
-use keylane_testkit::faults::{Diagnosis, Fault, Fixture, Ledger, Proxy, Target};
 use rdkafka::mocking::MockCoordinator;
 
 use crate::cluster::{self, CLUSTER, NODES};

@@ -2,11 +2,11 @@
 //! and starts in the middle of a partition run on the real cluster. So does the whole matrix of the
 //! classic protocols: the mock aborts if a member rejoins while an earlier request of it is pending.
 
+use keylane_harness::faults::Fault::{Delay, Disconnect, Error, LostResponse, Slow};
+use keylane_harness::faults::Phase::{Rebalance, Reconnect, Revoke, Start, Steady, Stop};
+use keylane_harness::faults::Start::{Earliest, Latest, Timestamp};
+use keylane_harness::faults::{Case, Matrix, Target};
 use keylane_source::QueueId;
-use keylane_testkit::faults::Fault::{Delay, Disconnect, Error, LostResponse, Slow};
-use keylane_testkit::faults::Phase::{Rebalance, Reconnect, Revoke, Start, Steady, Stop};
-use keylane_testkit::faults::Start::{Earliest, Latest, Timestamp};
-use keylane_testkit::faults::{Case, Matrix, Target};
 use rdkafka::producer::{BaseProducer, Producer};
 
 use crate::cluster::{CLUSTER, NODES, OFFSETS_TOPIC, TRANSACTIONS_TOPIC};
@@ -59,7 +59,7 @@ fn slow_commits_on_the_mock_cluster_do_not_interrupt_consumption() {
 #[test]
 fn slow_requests_of_each_type_do_not_interrupt_consumption() {
     if !is_deep() {
-        return keylane_testkit::skipped!("KEYLANE_DEEP is not 1");
+        return keylane_harness::skipped!("KEYLANE_DEEP is not 1");
     }
     let Some(_cluster) = cluster::reserve() else { return };
     let matrix = Matrix::new(Brokers::wide_real, 4);

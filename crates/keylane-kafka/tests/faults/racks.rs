@@ -75,7 +75,7 @@ fn a_broker_that_is_down_causes_no_rebalance() {
 #[test]
 fn a_rolling_restart_of_a_real_cluster_causes_no_rebalance_and_no_stall() {
     if !crate::is_deep() {
-        return keylane_testkit::skipped!("KEYLANE_DEEP is not 1");
+        return keylane_harness::skipped!("KEYLANE_DEEP is not 1");
     }
     let Some(_cluster) = cluster::reserve() else { return };
     let topic = unique_name("racks");

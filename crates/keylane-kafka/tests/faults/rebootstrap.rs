@@ -7,9 +7,9 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use keylane::{Consumer, Outcome, StartFrom, listen};
+use keylane_harness::faults::{Fault, Proxy, Target};
 use keylane_kafka::KafkaSource;
 use keylane_source::{Message, Offset, QueueId};
-use keylane_testkit::faults::{Fault, Proxy, Target};
 use parking_lot::Mutex;
 use rdkafka::mocking::MockCoordinator;
 

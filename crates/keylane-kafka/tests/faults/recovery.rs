@@ -8,9 +8,9 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use keylane::{Consumer, Event, Outcome, listen};
+use keylane_harness::faults::{Fault, Proxy, Target};
 use keylane_kafka::{KafkaProducer, KafkaSource, KafkaSourceBuilder};
 use keylane_source::{Message, Offset, Output, QueueId};
-use keylane_testkit::faults::{Fault, Proxy, Target};
 use parking_lot::Mutex;
 
 use crate::cluster::{self, CLUSTER, OFFSETS_TOPIC, SESSION};
@@ -151,7 +151,7 @@ fn partitions_whose_grant_timed_out_are_read() {
 #[test]
 fn partitions_whose_grant_timed_out_are_read_after_a_silent_repeat() {
     if !crate::is_deep() {
-        return keylane_testkit::skipped!("KEYLANE_DEEP is not 1");
+        return keylane_harness::skipped!("KEYLANE_DEEP is not 1");
     }
     delay_a_grant("400");
 }

@@ -4,8 +4,8 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use keylane::StartFrom;
+use keylane_harness::faults::{Fault, Member, Proxy, Target};
 use keylane_source::{Message, Offset, QueueId};
-use keylane_testkit::faults::{Fault, Member, Proxy, Target};
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 
 use crate::consumer::{Assignment, Options, Running, Setup};

@@ -4,7 +4,7 @@ use std::io;
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use keylane_testkit::faults::{Protocol, read_frame, write_frame};
+use keylane_harness::faults::{Protocol, read_frame, write_frame};
 use parking_lot::Mutex;
 use rdkafka::types::{RDKafkaApiKey as Api, RDKafkaRespErr as Code};
 

@@ -17,7 +17,7 @@ use crate::real_broker::{Broker, block_on, restart};
 #[test]
 fn nothing_is_lost_when_the_broker_is_killed_and_comes_back() {
     if std::env::var_os("KEYLANE_KAFKA_KILLS").is_none() {
-        keylane_testkit::skipped!(
+        keylane_harness::skipped!(
             "runs with KEYLANE_KAFKA_KILLS; engine::restart covers the same fault"
         );
         return;
@@ -82,7 +82,7 @@ fn nothing_is_lost_when_the_broker_is_killed_and_comes_back() {
 fn a_log_that_has_lost_its_end_is_read_on_from_where_it_ends_now() {
     let Some(restart) = restart() else { return };
     let Ok(data) = std::env::var("KEYLANE_KAFKA_DATA") else {
-        keylane_testkit::skipped!("needs KEYLANE_KAFKA_DATA, a folder");
+        keylane_harness::skipped!("needs KEYLANE_KAFKA_DATA, a folder");
         return;
     };
     let Some(broker) = Broker::with_topic("truncated", 1, &[]) else { return };
@@ -129,7 +129,7 @@ fn a_log_that_has_lost_its_end_is_read_on_from_where_it_ends_now() {
 #[test]
 fn a_corrupt_batch_stalls_its_partition_visibly_until_it_is_repaired() {
     let Ok(data) = std::env::var("KEYLANE_KAFKA_DATA") else {
-        keylane_testkit::skipped!("needs KEYLANE_KAFKA_DATA, a folder");
+        keylane_harness::skipped!("needs KEYLANE_KAFKA_DATA, a folder");
         return;
     };
     let Some(broker) = Broker::with_topic("corrupt", 1, &[]) else { return };

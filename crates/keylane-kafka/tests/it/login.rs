@@ -23,7 +23,7 @@ const WRONG: &str = "a-secret-that-nobody-sees";
 fn variable(name: &str) -> Option<String> {
     let value = std::env::var(name).ok();
     if value.is_none() {
-        keylane_testkit::skipped!("needs {name}; see cargo xtask integration kafka");
+        keylane_harness::skipped!("needs {name}; see cargo xtask integration kafka");
     }
     value
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use keylane::{Consumer, Event, Problem};
-use keylane_testkit::logs;
+use keylane_harness::logs;
 use parking_lot::Mutex;
 
 use crate::engine::until;

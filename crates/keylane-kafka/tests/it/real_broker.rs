@@ -34,7 +34,7 @@ pub(crate) const LOOKS_SOON: (&str, &str) = ("reconnect.backoff.max.ms", "500");
 /// A restart affects every test on the broker, so such tests run one at a time.
 pub(crate) fn restart() -> Option<impl Fn() + Send + 'static> {
     let Ok(restart) = std::env::var("KEYLANE_KAFKA_RESTART") else {
-        keylane_testkit::skipped!(
+        keylane_harness::skipped!(
             "needs KEYLANE_KAFKA_RESTART, a command that kills and restarts it"
         );
         return None;
@@ -61,7 +61,7 @@ impl Broker {
         settings: &[(&str, &str)],
     ) -> Option<Self> {
         let Ok(servers) = std::env::var("KEYLANE_KAFKA") else {
-            keylane_testkit::skipped!("{test} needs a broker, KEYLANE_KAFKA=host:port");
+            keylane_harness::skipped!("{test} needs a broker, KEYLANE_KAFKA=host:port");
             return None;
         };
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_micros();

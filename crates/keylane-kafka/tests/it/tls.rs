@@ -27,7 +27,7 @@ impl Secured {
         let named = |name: &str| std::env::var(name).ok();
         let (servers, certificate) = (named("KEYLANE_KAFKA_TLS"), named("KEYLANE_KAFKA_CA"));
         let (Some(servers), Some(certificate)) = (servers, certificate) else {
-            keylane_testkit::skipped!(
+            keylane_harness::skipped!(
                 "{test} needs KEYLANE_KAFKA_TLS=host:port and KEYLANE_KAFKA_CA=file"
             );
             return None;

@@ -1,9 +1,9 @@
 //! Reading and writing a topic without a group.
 
+use keylane_harness::workload::Prng;
 use keylane_kafka::{ClientProperties, KafkaTopics};
 use keylane_source::redrive::{Letter, Redrive};
 use keylane_source::{Message, Offset, TopicClient, read_range};
-use keylane_testkit::workload::Prng;
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 
 use crate::cluster::Cluster;

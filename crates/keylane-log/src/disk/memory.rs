@@ -15,7 +15,7 @@ use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use keylane_testkit::workload::Prng;
+use keylane_harness::workload::Prng;
 use parking_lot::{Condvar, Mutex};
 
 use super::{Disk, DiskFile};

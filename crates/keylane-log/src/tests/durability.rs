@@ -5,12 +5,12 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
+use keylane_harness::workload::Prng;
 use keylane_source::{
     Ack, Commit, DeadLetter, DeadLetterReason, DeadLetterSink, Message, Offset, QueueId, SeekTo,
     Source, SourceError, SourceEvent, TopicClient,
 };
 use keylane_testkit::wait;
-use keylane_testkit::workload::Prng;
 
 use super::{BOOT, LIMITS, NEXT_BOOT, open_on, read, records, send};
 use crate::disk::memory::{Call, Memory};

@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use keylane_harness::workload::Prng;
 use keylane_source::{
     Commit, Position, QueueId, SeekTo, Source, SourceEvent, SourceStatus, Watermark,
 };
 use keylane_testkit::wait;
-use keylane_testkit::workload::Prng;
 
 use super::{BOOT, LIMITS, NEXT_BOOT, RARELY, open_on, options, read, send};
 use crate::disk::Disk;

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
+use keylane_harness::workload::Prng;
 use keylane_source::{Commit, CommitTag, Position, QueueId, Watermark};
-use keylane_testkit::workload::Prng;
 
 use super::{RARELY, open_on, options, records};
 use crate::disk::memory::{Call, Memory};

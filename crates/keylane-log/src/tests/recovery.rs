@@ -1,7 +1,7 @@
 //! Tests of specific faults that must not cause the loss of intact records.
 
+use keylane_harness::workload::Prng;
 use keylane_source::{Commit, CommitTag};
-use keylane_testkit::workload::Prng;
 
 use super::{BOOT, NEXT_BOOT, RARELY, open_on, options};
 use crate::admin::{Finding, RepairMode, repair_on};

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread;
 use std::time::Duration;
 
+use keylane_harness::workload::Prng;
 use keylane_source::{Commit, CommitTag, Watermark};
-use keylane_testkit::workload::Prng;
 use parking_lot::Mutex;
 
 use super::{BOOT, NEXT_BOOT, RARELY, open_on, options, read, send};

@@ -12,12 +12,12 @@ use std::path::Path;
 use std::process::{ChildStdout, Stdio};
 use std::time::Duration;
 
+use keylane_harness::process::{Process, test_command};
+use keylane_harness::workload::Prng;
 use keylane_log::{Fsync, Log, Options, Record, Retention};
 use keylane_source::{
     Commit, CommitTag, Committed, QueueId, SeekTo, Source, SourceEvent, Watermark,
 };
-use keylane_testkit::process::{Process, test_command};
-use keylane_testkit::workload::Prng;
 
 use crate::support::{LIMITS, assigned};
 

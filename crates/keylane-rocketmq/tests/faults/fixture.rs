@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keylane::{Consumer, Event, FailurePolicy, Outcome, StartFrom, listen};
-use keylane_rocketmq::{Config, RocketMqSource};
-use keylane_source::{Message, QueueId, SeekTo};
-use keylane_testkit::faults::{
+use keylane_harness::faults::{
     Diagnosis, Fault, Fixture, HealthSample, Hook, Ledger, Member, Proxy, Target,
 };
+use keylane_rocketmq::{Config, RocketMqSource};
+use keylane_source::{Message, QueueId, SeekTo};
 use parking_lot::Mutex;
 
 use crate::broker::proxy::Topology;

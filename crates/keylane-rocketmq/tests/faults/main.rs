@@ -15,10 +15,10 @@ mod planted;
 mod slowness;
 mod wire;
 
-use keylane_testkit::faults::Fault::{Delay, Disconnect, Error, LostResponse};
-use keylane_testkit::faults::Phase::{Rebalance, Reconnect, Revoke, Start, Steady, Stop};
-use keylane_testkit::faults::Start::{Earliest, Latest, Timestamp};
-use keylane_testkit::faults::{Case, Matrix, Target};
+use keylane_harness::faults::Fault::{Delay, Disconnect, Error, LostResponse};
+use keylane_harness::faults::Phase::{Rebalance, Reconnect, Revoke, Start, Steady, Stop};
+use keylane_harness::faults::Start::{Earliest, Latest, Timestamp};
+use keylane_harness::faults::{Case, Matrix, Target};
 
 use fixture::Brokers;
 use fixture::Setup::{DeadLetters, Idle, Locks, NoLocks, Proxied, ProxiedIdle};

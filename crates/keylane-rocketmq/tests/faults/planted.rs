@@ -112,7 +112,7 @@ fn each_planted_fault_fits_the_source() {
 #[ignore = "long: cargo xtask ci --only scenarios"]
 fn each_planted_fault_is_found() {
     if std::env::var("KEYLANE_DEEP").as_deref() != Ok("1") {
-        return keylane_testkit::skipped!("KEYLANE_DEEP is not 1");
+        return keylane_harness::skipped!("KEYLANE_DEEP is not 1");
     }
     let copy = Path::new(env!("CARGO_TARGET_TMPDIR")).join("planted-window");
     copy_crate(&copy);

@@ -3,7 +3,7 @@
 use std::io;
 use std::net::SocketAddr;
 
-use keylane_testkit::faults::Protocol;
+use keylane_harness::faults::Protocol;
 use serde::Deserialize;
 use serde_json::json;
 

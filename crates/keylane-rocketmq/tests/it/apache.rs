@@ -29,7 +29,7 @@ const LOG_ERRORS_ONLY: &str = "-Drmq.logback.configurationFile=conf/errors.xml";
 /// Reports that a test is skipped for this reason, or fails it in CI.
 pub(crate) fn skip(test: &str, why: &str) {
     assert!(std::env::var("CI").as_deref() != Ok("true"), "{test}: {why}");
-    keylane_testkit::skipped!("{test}: {why}");
+    keylane_harness::skipped!("{test}: {why}");
 }
 
 /// Returns a folder that persists across test runs.

@@ -166,7 +166,7 @@ fn real_broker_stores_and_redrives_letters_whatever_the_message_type() {
 fn real_broker_with_lite_topics_serves_them_through_their_parent() {
     let test = "real_broker_with_lite_topics_serves_them_through_their_parent";
     if !real::version().starts_with("5.5.") || real::is_behind_a_proxy() {
-        return keylane_testkit::skipped!(
+        return keylane_harness::skipped!(
             "{test} needs KEYLANE_ROCKETMQ with version 5.5, and no proxy"
         );
     }

@@ -44,7 +44,7 @@ fn until_unhealthy(running: &Running, cause: &str) {
 fn a_java_producer_orders_by_queue_and_sets_unique_keys() {
     let Some(pair) = Pair::with_queues(3) else { return };
     if pair.0[0].real.route.masters().count() > 1 {
-        return keylane_testkit::skipped!("Java's member reports queues without their broker");
+        return keylane_harness::skipped!("Java's member reports queues without their broker");
     }
     let observed = pair.same(|run| {
         java(&run.real.group, &["produce", &run.real.server, &run.real.topic, "20", "5"]).unwrap();
@@ -76,7 +76,7 @@ fn a_sql_filter_is_applied_and_commits_pass_its_gaps() {
 #[test]
 fn invalid_sql_consumes_nothing() {
     if is_behind_a_proxy() {
-        return keylane_testkit::skipped!("a proxy accepts any SQL, from both clients");
+        return keylane_harness::skipped!("a proxy accepts any SQL, from both clients");
     }
     let Some(pair) = Pair::shared() else { return };
     let [java, keylane] = pair.run(|run| {
@@ -261,7 +261,7 @@ fn blocked_until_allowed(pair: &Pair, filter: &'static str, cause: &str, allow: 
 #[test]
 fn a_group_that_is_forbidden_to_read_receives_nothing() {
     if is_before_5() {
-        return keylane_testkit::skipped!("version 4 cannot forbid a topic for one group");
+        return keylane_harness::skipped!("version 4 cannot forbid a topic for one group");
     }
     for (pair, filter) in [(Pair::shared(), "*"), (Pair::deep(), "paid || Aa || BB")] {
         let Some(pair) = pair else { return };
@@ -336,7 +336,7 @@ fn suspended_messages_are_retried_in_order_then_dead_lettered() {
 #[test]
 fn without_retry_queues_a_dead_letter_blocks_its_queue() {
     if is_behind_a_proxy() {
-        return keylane_testkit::skipped!(
+        return keylane_harness::skipped!(
             "the setting applies to a heartbeat, which a proxy keeps"
         );
     }

@@ -1,7 +1,7 @@
 //! Captures the warnings of this process. All tests share them, so each test searches for a unique
 //! name.
 
-use keylane_testkit::logs;
+use keylane_harness::logs;
 
 pub(crate) fn capture() {
     logs::capture(log::LevelFilter::Warn);

@@ -63,7 +63,7 @@ pub(crate) struct Real {
 pub(crate) fn is_there(test: &str) -> bool {
     let there = std::env::var_os("KEYLANE_ROCKETMQ").is_some();
     if !there {
-        keylane_testkit::skipped!("{test} needs a name server, KEYLANE_ROCKETMQ=host:port");
+        keylane_harness::skipped!("{test} needs a name server, KEYLANE_ROCKETMQ=host:port");
     }
     there
 }
@@ -89,7 +89,7 @@ pub(crate) fn is_deep(test: &str) -> bool {
     let deep = std::env::var("KEYLANE_DEEP").as_deref() == Ok("1");
     if !deep {
         // Name the broker's variable too, so that CI checks that some stage selects the test.
-        keylane_testkit::skipped!("{test} needs KEYLANE_DEEP=1 and KEYLANE_ROCKETMQ");
+        keylane_harness::skipped!("{test} needs KEYLANE_DEEP=1 and KEYLANE_ROCKETMQ");
     }
     deep
 }

@@ -86,7 +86,7 @@ fn secure(test: &str, queues: u32) -> Option<Real> {
     if std::env::var_os(real::KEYS).is_some() {
         return real::real(test, queues);
     }
-    keylane_testkit::skipped!(
+    keylane_harness::skipped!(
         "{test} needs a broker that asks for keys, {}=access:secret",
         real::KEYS
     );

@@ -208,7 +208,10 @@ fn the_engine_learns_when_nothing_is_stored() {
     let mut member = Member::join(config.clone().state_topic("state"));
     assert_eq!(member.source.info().metadata_option, None);
     let plain = RocketMqSource::new(config.clone()).unwrap();
-    assert_eq!((plain.info().metadata_max, plain.info().metadata_option), (0, Some("Config::state_topic")));
+    assert_eq!(
+        (plain.info().metadata_max, plain.info().metadata_option),
+        (0, Some("Config::state_topic"))
+    );
     let mut until_room = |room| {
         until_so("the room changes", || {
             let limits = FetchLimits { messages: 1, bytes: 1 };

@@ -2,8 +2,8 @@
 
 use keylane::source::Source;
 use keylane::{Bytes, Message};
-use keylane_testkit::memory::MemoryTopic;
-use keylane_testkit::workload::{Keys, Prng};
+use keylane_harness::memory::MemoryTopic;
+use keylane_harness::workload::{Keys, Prng};
 
 pub(crate) const PARTITIONS: u32 = 8;
 const KEYS: u64 = 10_000;

@@ -6,9 +6,9 @@ use std::sync::{Arc, LazyLock};
 
 use keylane::log::{Log, Record};
 use keylane::{Metrics, QueueId, StopReport};
+use keylane_harness::logs;
 use keylane_service::{Error, Launch, Running, Service, Settings};
 use keylane_testkit::dead_letters::MemoryDeadLetters;
-use keylane_testkit::logs;
 use keylane_testkit::script::Script;
 use keylane_testkit::wait::until;
 use parking_lot::Mutex;

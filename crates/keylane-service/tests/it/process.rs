@@ -11,8 +11,8 @@ use std::time::Duration;
 use axum::extract::{Path as Route, State};
 use axum::{Json, Router, routing::post};
 use keylane::log::{Log, Record};
+use keylane_harness::process::{self, test_command};
 use keylane_service::{Outcome, Service};
-use keylane_testkit::process::{self, test_command};
 use keylane_testkit::wait::until;
 use serde_json::json;
 

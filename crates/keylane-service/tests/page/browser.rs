@@ -42,7 +42,7 @@ impl Browser {
     /// Starts Chromium, or returns `None` if `KEYLANE_CHROMIUM` does not name the program.
     pub(crate) fn start() -> Option<Self> {
         let Some(program) = std::env::var_os("KEYLANE_CHROMIUM") else {
-            keylane_testkit::skipped!("the status page needs a browser, KEYLANE_CHROMIUM=PROGRAM");
+            keylane_harness::skipped!("the status page needs a browser, KEYLANE_CHROMIUM=PROGRAM");
             return None;
         };
         let profile = TempDir::new().unwrap();

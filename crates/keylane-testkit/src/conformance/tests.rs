@@ -2,5 +2,4 @@
 
 mod broken;
 mod documented;
-mod memory;
 mod scripted;

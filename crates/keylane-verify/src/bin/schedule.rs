@@ -17,8 +17,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use bytes::Bytes;
-use keylane_testkit::arrivals::Arrival;
-use keylane_testkit::workload::{Keys, mix};
+use keylane_harness::arrivals::Arrival;
+use keylane_harness::workload::{Keys, mix};
 use keylane_verify::schedule::{self, Job, Ran};
 
 const QUEUES: u32 = 4;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use keylane_testkit::workload::{Keys, mix};
+use keylane_harness::workload::{Keys, mix};
 
 use self::case::Case;
 use self::topic::Record;

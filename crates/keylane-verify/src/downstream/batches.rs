@@ -6,8 +6,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
+use keylane_harness::memory::MemoryTopic;
 use keylane_source::Message;
-use keylane_testkit::memory::MemoryTopic;
 
 use super::{Check, Figure, MS, SECOND};
 use crate::config::{CircuitBreaker, Config, FailurePolicy, Tenants};

@@ -4,8 +4,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use keylane_harness::memory::{MemorySource, MemoryTopic};
 use keylane_source::Message;
-use keylane_testkit::memory::{MemorySource, MemoryTopic};
 
 use super::SECOND;
 use super::service::{Model, Service, Tally};

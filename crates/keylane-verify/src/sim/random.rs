@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use keylane_testkit::workload::Prng;
+use keylane_harness::workload::Prng;
 
 /// A deterministic random number generator. Every seed is valid.
 #[derive(Debug, Clone)]

@@ -256,7 +256,7 @@ fn a_seek_to_the_end_is_committed_without_a_further_message() {
         rig.script.append(q(0), [message.clone()]);
         check(rig.script.source(), to);
         let queues = [(q(0), vec![message]), (q(1), Vec::new())];
-        check(keylane_testkit::memory::MemoryTopic::from_queues(queues).source(), to);
+        check(keylane_harness::memory::MemoryTopic::from_queues(queues).source(), to);
     }
 }
 

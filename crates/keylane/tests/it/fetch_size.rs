@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
 use keylane::source::{Message, SourceEvent};
 use keylane::{Consumer, ConsumerBuilder, Mode, Outcome, listen};
-use keylane_testkit::memory::MemoryTopic;
+use keylane_harness::memory::MemoryTopic;
 use keylane_testkit::tap::Tap;
 
 use crate::support::{Latch, PATIENCE, eventually};

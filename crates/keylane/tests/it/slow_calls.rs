@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use keylane::{BatchOutcome, Consumer, Event, Message, Outcome, listen};
-use keylane_testkit::memory::MemoryTopic;
+use keylane_harness::memory::MemoryTopic;
 use parking_lot::Mutex;
 
 use crate::support::{Latch, MS, Rig, eventually, q};

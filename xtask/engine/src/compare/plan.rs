@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Parser;
-use keylane_testkit::workload::Work;
+use keylane_harness::workload::Work;
 
 use super::MODES;
 use crate::flags::{CompareFlags, LoadFlags, Mode, work_duration};

@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
 use keylane::{BatchOutcome, Consumer, FailurePolicy, Message, Mode, Outcome, StartFrom, listen};
+use keylane_harness::workload::{Fault, Faults, Prng, mix};
 use keylane_log::{Fsync, Log, Options, Record};
 use keylane_source::{Commit, Position, QueueId, Source, SourceEvent, Watermark};
 use keylane_testkit::guarantee::{self, Scope};
 use keylane_testkit::journal::Journal;
 use keylane_testkit::recorder::{Recorded, Recorder};
 use keylane_testkit::tap::Tap;
-use keylane_testkit::workload::{Fault, Faults, Prng, mix};
 
 use super::{FETCH, Folder, GROUP, IN_FLIGHT, IN_FLIGHT_BYTES, QUEUES, TOPIC};
 use crate::outcome::{Ended, Failure};

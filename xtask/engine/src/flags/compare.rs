@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use keylane_testkit::workload::Work;
+use keylane_harness::workload::Work;
 
 use super::{SourceKind, value};
 use crate::input_file::InputFile;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 
-use keylane_testkit::workload::Work;
+use keylane_harness::workload::Work;
 
 use super::value;
 use crate::input_file::InputFile;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use keylane_testkit::workload::Work;
+use keylane_harness::workload::Work;
 
 /// The longest work per message. A larger value is probably a typo.
 const WORK_MAX: Duration = Duration::from_secs(3_600);

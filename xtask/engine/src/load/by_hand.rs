@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use keylane_testkit::workload::Work;
+use keylane_harness::workload::Work;
 
 use super::result::per_second;
 use super::workload::Workload;

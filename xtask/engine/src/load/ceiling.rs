@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use keylane_testkit::workload::Work;
+use keylane_harness::workload::Work;
 
 use crate::flags::work_duration;
 

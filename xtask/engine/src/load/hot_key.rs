@@ -1,6 +1,6 @@
 //! Explains the throughput limit that the busiest key causes.
 
-use keylane_testkit::workload::Work;
+use keylane_harness::workload::Work;
 
 use super::ceiling::busy_threads;
 

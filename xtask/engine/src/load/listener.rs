@@ -11,9 +11,9 @@ use std::time::Instant;
 
 use hdrhistogram::Histogram;
 use keylane::{BatchOutcome, IntoListener, Message, Outcome, listen};
+use keylane_harness::workload::{Fault, Faults, Work};
 use keylane_testkit::guarantee;
 use keylane_testkit::recorder::Recorder;
-use keylane_testkit::workload::{Fault, Faults, Work};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::balances::Balances;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use hdrhistogram::Histogram;
 use indicatif::HumanCount;
 use keylane::{Consumer, Message, Outcome, Tenants, listen};
-use keylane_testkit::arrivals::{Arrival, Arrivals};
+use keylane_harness::arrivals::{Arrival, Arrivals};
 use keylane_testkit::guarantee::{self, Scope, Verdict};
 use keylane_testkit::recorder::{Recorded, Recorder};
 use parking_lot::Mutex;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use keylane_cli::csv::QueueBy;
-use keylane_testkit::workload::{Faults, Work};
+use keylane_harness::workload::{Faults, Work};
 
 use super::ceiling;
 use super::progress::Shown;

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use benches::Usage;
 use hdrhistogram::Histogram;
+use keylane_harness::workload::Work;
 use keylane_source::Watermark;
 use keylane_testkit::guarantee::{NoKey, Scope, Verdict};
 use keylane_testkit::recorder::Recorder;
-use keylane_testkit::workload::Work;
 
 use super::balances::{Balances, LARGEST};
 use super::consume::{self, Consuming};

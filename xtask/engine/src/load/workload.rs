@@ -5,8 +5,8 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 use keylane_cli::text::printable;
+use keylane_harness::workload::{Keys, Sizes, Workload as MadeUp};
 use keylane_source::{Offset, QueueId};
-use keylane_testkit::workload::{Keys, Sizes, Workload as MadeUp};
 
 use super::balances::{Balances, DELAY_COLUMN};
 use super::input;

@@ -3,9 +3,9 @@
 use std::process::Command;
 
 use clap::ValueEnum;
-use keylane_testkit::workload::Keys;
+use keylane_harness::workload::Keys;
 #[cfg(feature = "rocketmq")]
-use keylane_testkit::workload::{Sizes, Workload};
+use keylane_harness::workload::{Sizes, Workload};
 
 use super::{Entry, Setting};
 use crate::brokers::{Broker, Place};

@@ -7,9 +7,9 @@ use std::thread;
 use std::time::Duration;
 
 use indicatif::HumanCount;
+use keylane_harness::workload::{Keys, Work, mix};
 use keylane_kafka::{Bulk, KafkaProducer, Record};
 use keylane_source::SourceError;
-use keylane_testkit::workload::{Keys, Work, mix};
 
 use super::kafka::{JAVA, Kafka, OURS};
 use super::timed::{Timed, now_us};

@@ -5,9 +5,9 @@ use std::collections::HashMap;
 use std::process::Command;
 use std::time::Duration;
 
+use keylane_harness::workload::{Keys, Prng};
 use keylane_kafka::{KafkaProducer, KafkaSource, Record};
 use keylane_source::{Headers, Source};
-use keylane_testkit::workload::{Keys, Prng};
 
 use super::{Arena, Entry, Setting, contest, unique_name};
 use crate::brokers::Broker;

@@ -7,8 +7,8 @@
 use std::thread;
 use std::time::Duration;
 
+use keylane_harness::workload::Prng;
 use keylane_kafka::{KafkaProducer, Record};
-use keylane_testkit::workload::Prng;
 
 use super::kafka::Kafka;
 use super::timed::{Timed, now_us};

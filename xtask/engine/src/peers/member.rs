@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use clap::Args;
 use keylane::{Consumer, Outcome, listen};
+use keylane_harness::workload::Work;
 use keylane_source::Source;
-use keylane_testkit::workload::Work;
 
 use super::tally::{Tally, Total};
 use super::timed::Notes;

@@ -15,7 +15,7 @@ use std::sync::mpsc::Receiver;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use keylane_testkit::workload::Prng;
+use keylane_harness::workload::Prng;
 use parking_lot::{Condvar, Mutex};
 use socket2::{Domain, Socket, Type};
 
@@ -261,7 +261,7 @@ impl Drop for Connection {
 
 #[cfg(test)]
 mod tests {
-    use keylane_testkit::faults::{read_frame, write_frame};
+    use keylane_harness::faults::{read_frame, write_frame};
 
     use super::*;
 

@@ -6,7 +6,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use keylane_testkit::workload::{Keys, Prng};
+use keylane_harness::workload::{Keys, Prng};
 use serde_json::json;
 
 use super::kafka::{self, JAVA, Kafka, OURS, PARTITIONS};

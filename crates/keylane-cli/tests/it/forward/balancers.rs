@@ -26,7 +26,7 @@ struct Balancer {
 
 impl Balancer {
     fn signal(&self, name: &str) {
-        _ = keylane_testkit::process::signal(self.process.id(), name);
+        _ = keylane_harness::process::signal(self.process.id(), name);
     }
 }
 
@@ -42,7 +42,7 @@ impl Programs {
     fn find() -> Option<Self> {
         let folder = std::env::var_os("KEYLANE_BALANCERS");
         if folder.is_none() {
-            keylane_testkit::skipped!("KEYLANE_BALANCERS is not set");
+            keylane_harness::skipped!("KEYLANE_BALANCERS is not set");
         }
         folder.map(|folder| Self(folder.into()))
     }

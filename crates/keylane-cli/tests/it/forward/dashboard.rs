@@ -89,7 +89,7 @@ fn check(programs: &Path, arguments: &[&str], input: &str) {
 #[test]
 fn each_query_of_the_dashboard_finds_something_and_each_alert_works() {
     let Some(programs) = std::env::var_os("KEYLANE_PROMETHEUS").map(PathBuf::from) else {
-        return keylane_testkit::skipped!(
+        return keylane_harness::skipped!(
             "the dashboard needs Prometheus, KEYLANE_PROMETHEUS=FOLDER"
         );
     };

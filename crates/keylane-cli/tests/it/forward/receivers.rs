@@ -22,7 +22,7 @@ impl Python {
     fn find() -> Option<Self> {
         let program = std::env::var("KEYLANE_PYTHON");
         let program =
-            program.inspect_err(|_| keylane_testkit::skipped!("KEYLANE_PYTHON is not set")).ok()?;
+            program.inspect_err(|_| keylane_harness::skipped!("KEYLANE_PYTHON is not set")).ok()?;
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         Some(Self { program, url: format!("http://{}/", listener.local_addr().unwrap()), listener })
     }

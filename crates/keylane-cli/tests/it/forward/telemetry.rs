@@ -64,7 +64,7 @@ fn a_backfill_logs_its_failure_without_the_key_and_fails_after_sigterm() {
     let mut forwarder = shell.start(&endpoint.url, "", "stall_after = '200ms'");
     let is_logged = |line: &str| line.contains("ERROR") && line.contains("keep failing");
     wait_until("the error", || shell.output().lines().any(is_logged));
-    keylane_testkit::process::signal(forwarder.id(), "TERM").unwrap();
+    keylane_harness::process::signal(forwarder.id(), "TERM").unwrap();
     assert_eq!(forwarder.wait().unwrap().code(), Some(3));
     let output = shell.output();
     assert!(output.contains("the backfill is incomplete") && !output.contains("ann@"), "{output}");

@@ -5,8 +5,8 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use keylane_harness::process::{Process, test_command, wait_for_stop_request};
 use keylane_service::{Call, Service};
-use keylane_testkit::process::{Process, test_command, wait_for_stop_request};
 use keylane_testkit::wait;
 use serde::Deserialize;
 use serde_json::json;

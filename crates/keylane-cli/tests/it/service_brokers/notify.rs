@@ -8,10 +8,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use std::{env, thread};
 
+use keylane_harness::process::{Process, signal, test_command, wait_for_stop_request};
 use keylane_kafka::{ClientProperties, KafkaProducer, KafkaTopics};
 use keylane_rocketmq::{Client, Config, RocketMqSource, RocketMqTopics};
 use keylane_source::{Message, Offset, TopicClient, Watermark};
-use keylane_testkit::process::{Process, signal, test_command, wait_for_stop_request};
 use serde_json::json;
 
 use crate::Shell;

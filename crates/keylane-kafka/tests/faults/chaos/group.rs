@@ -6,9 +6,9 @@ use std::io::Read;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
+use keylane_harness::faults::{HealthCheck, HealthSample, Ledger, Proxy};
+use keylane_harness::process::Process;
 use keylane_source::QueueId;
-use keylane_testkit::faults::{HealthCheck, HealthSample, Ledger, Proxy};
-use keylane_testkit::process::Process;
 
 use super::Frozen;
 use super::member::{self, Identity, REPORTS_FILE, Report};

@@ -10,9 +10,9 @@ use std::thread;
 use std::time::{Duration, SystemTime};
 
 use keylane::StartFrom;
+use keylane_harness::faults::{HealthSample, Member};
+use keylane_harness::process::{Process, test_command, wait_for_stop_request};
 use keylane_source::QueueId;
-use keylane_testkit::faults::{HealthSample, Member};
-use keylane_testkit::process::{Process, test_command, wait_for_stop_request};
 
 use super::group::Timing;
 use crate::consumer::{Assignment, Options, Setup};

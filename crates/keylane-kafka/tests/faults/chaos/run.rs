@@ -7,8 +7,8 @@ use std::process::Child;
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
+use keylane_harness::faults::{Diagnosis, Expect, HealthCheck, Ledger};
 use keylane_source::{Message, Offset, QueueId};
-use keylane_testkit::faults::{Diagnosis, Expect, HealthCheck, Ledger};
 
 use super::group::{Group, Timing};
 use super::member::time_of_day;

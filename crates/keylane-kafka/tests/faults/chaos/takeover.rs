@@ -2,8 +2,8 @@
 
 use std::thread;
 
+use keylane_harness::faults::{Expect, Fault, Ledger, Target};
 use keylane_source::{Message, Offset};
-use keylane_testkit::faults::{Expect, Fault, Ledger, Target};
 
 use super::group::{Group, Timing};
 use crate::cluster::{self, CLUSTER};

@@ -12,8 +12,8 @@ use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
 use keylane::{Consumer, Message, Outcome, listen};
+use keylane_harness::faults::{Protocol, Proxy};
 use keylane_kafka::{KafkaProducer, KafkaSource, Record};
-use keylane_testkit::faults::{Protocol, Proxy};
 use rdkafka::Message as _;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 

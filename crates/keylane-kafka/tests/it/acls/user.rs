@@ -4,10 +4,10 @@ use std::fs::{self, File};
 use std::net::TcpStream;
 use std::path::Path;
 
+use keylane_harness::faults::{read_frame, write_frame};
 use keylane_kafka::{
     ClientProperties, KafkaProducer, KafkaProducerBuilder, KafkaSource, KafkaSourceBuilder,
 };
-use keylane_testkit::faults::{read_frame, write_frame};
 
 use crate::engine::until;
 use crate::real_broker::Broker;
@@ -60,7 +60,7 @@ fn claim_name() -> String {
 impl User {
     pub(super) fn new() -> Option<Self> {
         let Ok(servers) = std::env::var("KEYLANE_KAFKA_RESTRICTED") else {
-            keylane_testkit::skipped!(
+            keylane_harness::skipped!(
                 "needs KEYLANE_KAFKA_RESTRICTED, where users with ACLs log in"
             );
             return None;

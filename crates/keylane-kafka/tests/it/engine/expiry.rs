@@ -12,7 +12,7 @@ use super::{ANSWER, Filler, Stage, start, until};
 #[test]
 fn the_commit_of_a_quiet_partition_does_not_expire() {
     if std::env::var_os("KEYLANE_KAFKA_EXPIRY").is_none() {
-        keylane_testkit::skipped!("needs a broker that forgets commits, and KEYLANE_KAFKA_EXPIRY");
+        keylane_harness::skipped!("needs a broker that forgets commits, and KEYLANE_KAFKA_EXPIRY");
         return;
     }
     // The group has committed partition 1 as well, once, and nothing reads it: that commit expires.

@@ -63,7 +63,7 @@ fn a_call_that_outlasts_the_revoke_bound_is_reported() {
 /// Sets a quota for a client id. Returns `None` if the test must be skipped.
 pub(super) fn set_quota(servers: &str, client: &str, name: &str, value: &str) -> Option<()> {
     let Some(jars) = std::env::var_os("KEYLANE_KAFKA_JARS") else {
-        keylane_testkit::skipped!("needs Kafka's own client, KEYLANE_KAFKA_JARS=folder/*");
+        keylane_harness::skipped!("needs Kafka's own client, KEYLANE_KAFKA_JARS=folder/*");
         return None;
     };
     let program = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/engine/Quota.java");

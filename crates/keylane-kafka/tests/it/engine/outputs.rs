@@ -6,9 +6,9 @@ use std::ops::Range;
 use std::time::Duration;
 
 use keylane::{Consumer, Exhausted, FailurePolicy, Outcome, listen};
+use keylane_harness::members::{Member, Members};
 use keylane_kafka::{KafkaSource, KafkaSourceBuilder};
 use keylane_source::{Message, Output, QueueId};
-use keylane_testkit::members::{Member, Members};
 use rdkafka::ClientConfig;
 use rdkafka::consumer::Consumer as _;
 use rdkafka::producer::{BaseProducer, Producer as _};

@@ -5,10 +5,10 @@ use std::collections::{HashMap, HashSet};
 use std::path::Path;
 use std::time::Duration;
 
+use keylane_harness::members::{Member, Members};
 use keylane_kafka::KafkaSource;
 use keylane_testkit::guarantee::{Event, MemberId, Scope};
 use keylane_testkit::journal::Reader;
-use keylane_testkit::members::{Member, Members};
 
 use super::{Filler, STOP, Stage, start, under_load, until};
 use crate::fetch::COOPERATIVE;

@@ -75,7 +75,7 @@ fn a_restart_repeats_what_was_not_finished() {
 fn a_java_member_in_between_loses_nothing() {
     let Some(stage) = interrupted("java-between") else { return };
     let Some(jars) = std::env::var_os("KEYLANE_KAFKA_JARS") else {
-        keylane_testkit::skipped!("needs Kafka's own client, KEYLANE_KAFKA_JARS=folder/*");
+        keylane_harness::skipped!("needs Kafka's own client, KEYLANE_KAFKA_JARS=folder/*");
         return;
     };
     let program = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/engine/Reads.java");

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Once};
 
 use keylane::{Consumer, Message, listen};
+use keylane_harness::faults::{Fault, Protocol, Proxy, Target};
 use keylane_kafka::{KafkaProducer, KafkaProducerBuilder, KafkaSource, Record};
-use keylane_testkit::faults::{Fault, Protocol, Proxy, Target};
 
 use super::limits::set_quota;
 use super::{STOP, Stage, is_deep, until};
@@ -56,7 +56,7 @@ impl Copying {
         let stage = Stage::new("sending", 1, &[])?;
         let outputs = Broker::with_topic("sent", 1, &[])?;
         let Ok(address) = outputs.servers.parse() else {
-            keylane_testkit::skipped!("needs a single broker, KEYLANE_KAFKA=ip:port");
+            keylane_harness::skipped!("needs a single broker, KEYLANE_KAFKA=ip:port");
             return None;
         };
         let sent = stage.broker.producer().send_all(|bulk| {

@@ -36,7 +36,7 @@ fn await_list(broker: &Broker, group: &str) {
 fn messages_at_reused_offsets_are_not_skipped() {
     let Some(restart) = restart() else { return };
     let Ok(data) = std::env::var("KEYLANE_KAFKA_DATA") else {
-        keylane_testkit::skipped!("needs KEYLANE_KAFKA_DATA, a folder");
+        keylane_harness::skipped!("needs KEYLANE_KAFKA_DATA, a folder");
         return;
     };
     let Some(broker) = Broker::with_topic("reused", 1, &[]) else { return };

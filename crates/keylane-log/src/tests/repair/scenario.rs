@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use keylane_harness::workload::Prng;
 use keylane_source::{Commit, CommitTag, Watermark};
-use keylane_testkit::workload::Prng;
 
 use crate::disk::memory::Memory;
 use crate::tests::{BOOT, NEXT_BOOT, RARELY, open_on, options};

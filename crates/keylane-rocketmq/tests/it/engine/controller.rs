@@ -39,7 +39,7 @@ impl Ledger {
 fn failovers_cause_no_overlap_and_no_loss() {
     let name = "failovers_cause_no_overlap_and_no_loss";
     if real::is_before_5() {
-        return keylane_testkit::skipped!("{name}: version 4 has no controller");
+        return keylane_harness::skipped!("{name}: version 4 has no controller");
     }
     let apache = real::is_deep(name).then(|| Apache::replicated(name, 2 * LEASE));
     let Some(mut apache) = apache.flatten() else { return };

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use flate2::read::GzDecoder;
 use keylane::{Exhausted, FailurePolicy, Mode, OrderlyStatus, Outcome, listen};
+use keylane_harness::workload::{Fault, Faults};
 use keylane_rocketmq::{Config, KeyFrom, Outgoing, RocketMqSource};
 use keylane_source::{Message, Offset, SeekTo, Source};
 use keylane_testkit::guarantee::{self, Scope};
 use keylane_testkit::recorder::RecordedSink;
-use keylane_testkit::workload::{Fault, Faults};
 
 use super::{Filler, STOP, Stage, builder, until};
 use crate::member::{Member, at};

@@ -11,10 +11,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use keylane::{Mode, Outcome, listen};
+use keylane_harness::members::{Member, Members};
 use keylane_rocketmq::{Config, RocketMqSource};
 use keylane_source::Message;
 use keylane_testkit::guarantee::{self, MemberId, Scope};
-use keylane_testkit::members::{Member, Members};
 use tempfile::TempDir;
 
 use super::{

@@ -6,10 +6,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use keylane::{Consumer, Message, Outcome, listen};
+use keylane_harness::faults::{Fault, Proxy, Target};
+use keylane_harness::members::{Member, Members};
 use keylane_rocketmq::{Client, Config, Outgoing, RocketMqSource};
 use keylane_source::{QueueId, Watermark};
-use keylane_testkit::faults::{Fault, Proxy, Target};
-use keylane_testkit::members::{Member, Members};
 
 use super::{STOP, until};
 use crate::apache::Apache;

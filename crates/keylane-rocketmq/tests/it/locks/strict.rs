@@ -70,7 +70,7 @@ fn is_free(real: &Real, queue: QueueId) -> bool {
 fn real_broker_in_strict_mode_frees_no_fresh_lock() {
     let name = "real_broker_in_strict_mode_frees_no_fresh_lock";
     if is_before_5() {
-        return keylane_testkit::skipped!("{name}: version 4 has no strict mode");
+        return keylane_harness::skipped!("{name}: version 4 has no strict mode");
     }
     let apache = is_deep(name).then(|| Apache::with_settings(name, "lockInStrictMode=true\n"));
     let Some(apache) = apache.flatten() else { return };

@@ -19,7 +19,7 @@ use keylane::{
     Ack, BatchOutcome, CircuitBreaker, Consumer, CrashIsolation, DeadLetter, DeadLetterSink, Event,
     FailurePolicy, Handled, Message, Outcome, ProblemKind, listen,
 };
-use keylane_testkit::process::{Process, test_command, wait_for_stop_request};
+use keylane_harness::process::{Process, test_command, wait_for_stop_request};
 use tempfile::TempDir;
 
 use self::journal::{Journal, Line};

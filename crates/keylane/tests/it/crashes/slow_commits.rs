@@ -2,7 +2,7 @@
 
 use std::process::Stdio;
 
-use keylane_testkit::process::test_command;
+use keylane_harness::process::test_command;
 use keylane_testkit::script::Call;
 
 use super::*;

@@ -7,7 +7,7 @@ use keylane::{
     BatchHandled, BatchOutcome, CircuitBreaker, Consumer, FailurePolicy, Message, Offset, Outcome,
     TenantState, listen,
 };
-use keylane_testkit::memory::MemoryTopic;
+use keylane_harness::memory::MemoryTopic;
 use parking_lot::Mutex;
 
 use super::state_of;

@@ -1,7 +1,7 @@
 //! Permanently failing messages fill the span, so no other call shows whether the service works.
 
+use keylane_harness::memory::MemoryTopic;
 use keylane_testkit::dead_letters::MemoryDeadLetters;
-use keylane_testkit::memory::MemoryTopic;
 
 use super::*;
 

@@ -3,8 +3,8 @@
 use std::collections::HashMap;
 use std::time::Instant;
 
+use keylane_harness::memory::MemoryTopic;
 use keylane_source::{Message, Offset, Position, QueueId, Source};
-use keylane_testkit::memory::MemoryTopic;
 
 use super::{Producing, Stored};
 use crate::outcome::{Ended, Failure};

@@ -8,8 +8,8 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
 
+use keylane_harness::workload::Prng;
 use keylane_source::QueueId;
-use keylane_testkit::workload::Prng;
 use parking_lot::Mutex;
 
 use super::brokers::Brokers;

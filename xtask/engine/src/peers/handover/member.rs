@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use keylane::{BoxError, Consumer, Event, Outcome, Tenants, listen};
+use keylane_harness::workload::Prng;
 use keylane_source::Source;
-use keylane_testkit::workload::Prng;
 
 use super::calls::Call;
 use crate::brokers::Broker;

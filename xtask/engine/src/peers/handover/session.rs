@@ -8,7 +8,7 @@ use std::io;
 use std::net::TcpStream;
 use std::time::Duration;
 
-use keylane_testkit::faults::{read_frame, write_frame};
+use keylane_harness::faults::{read_frame, write_frame};
 
 const DEFAULTS: [(&str, &str); 2] =
     [("consumer.session.timeout.ms", "45000"), ("consumer.heartbeat.interval.ms", "5000")];

@@ -4,7 +4,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use keylane::BoxError;
-use keylane_testkit::workload::{Keys, Prng};
+use keylane_harness::workload::{Keys, Prng};
 use parking_lot::Mutex;
 
 use crate::brokers::Broker;

@@ -10,7 +10,7 @@ use crate::forward::{Endpoint, spawn, status};
 
 pub(super) fn run(group: &mut Cluster) {
     let Ok(released) = std::env::var("KEYLANE_RELEASED") else {
-        return keylane_testkit::skipped!("KEYLANE_RELEASED does not name an earlier command");
+        return keylane_harness::skipped!("KEYLANE_RELEASED does not name an earlier command");
     };
     let programs = [&*released, env!("CARGO_BIN_EXE_keylane")];
     let endpoint =

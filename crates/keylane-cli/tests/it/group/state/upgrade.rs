@@ -9,7 +9,7 @@ mod stored;
 
 use std::process::Command;
 
-use keylane_testkit::process::{Process, signal};
+use keylane_harness::process::{Process, signal};
 
 use super::{Cluster, KAFKA, ROCKETMQ, until};
 use crate::forward::spawn;
@@ -53,7 +53,7 @@ fn rocketmq_repeats_nothing_behind_a_tenant() {
 fn upgrade_and_roll_back(variable: &str, backlog: Backlog) {
     let Some(cluster) = Cluster::create(variable, MEMBERS) else { return };
     let Ok(previous) = std::env::var("KEYLANE_RELEASED") else {
-        return keylane_testkit::skipped!("KEYLANE_RELEASED does not name an earlier command");
+        return keylane_harness::skipped!("KEYLANE_RELEASED does not name an earlier command");
     };
     let mut group = Group::new(cluster, backlog);
     let mut members = Vec::from_iter((0..MEMBERS).map(|number| group.start(&previous, number)));

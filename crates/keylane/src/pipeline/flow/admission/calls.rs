@@ -106,8 +106,8 @@ mod tests {
     use std::sync::atomic::AtomicUsize;
     use std::time::Duration;
 
+    use keylane_harness::workload::Prng;
     use keylane_source::SourceWaker;
-    use keylane_testkit::workload::Prng;
 
     use super::*;
     use crate::config::{Ceiling, Config, Rate};

@@ -6,9 +6,9 @@ use std::io;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
+use keylane_harness::faults::{read_frame, write_frame};
 use keylane_kafka::{KafkaProducer, Record};
 use keylane_source::QueueId;
-use keylane_testkit::faults::{read_frame, write_frame};
 use rdkafka::TopicPartitionList;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 

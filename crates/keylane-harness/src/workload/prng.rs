@@ -10,7 +10,7 @@ const STEP: u64 = 0x9e37_79b9_7f4a_7c15;
 /// A seeded pseudo-random number generator.
 ///
 /// ```
-/// use keylane_testkit::workload::Prng;
+/// use keylane_harness::workload::Prng;
 ///
 /// let mut prng = Prng::new(7);
 /// let die = 1 + prng.below(6);

@@ -7,7 +7,7 @@
 //! key in 10^15.
 //!
 //! ```
-//! use keylane_testkit::workload::{Keys, Sizes, Workload};
+//! use keylane_harness::workload::{Keys, Sizes, Workload};
 //!
 //! let workload = Workload::new(7)
 //!     .queues("load", 4)

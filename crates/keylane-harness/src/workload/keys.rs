@@ -64,7 +64,7 @@ impl Keys {
     /// Turns a random number into a key.
     ///
     /// ```
-    /// use keylane_testkit::workload::{Keys, Prng};
+    /// use keylane_harness::workload::{Keys, Prng};
     ///
     /// let mut prng = Prng::new(1);
     /// let keys = Keys::hot(100, 0.5);

@@ -21,7 +21,7 @@ pub enum Expect {
 
 /// What was produced for one group, and what its members handled. Clones share their state.
 ///
-/// Unlike a [`Recorder`](crate::recorder::Recorder), the ledger does not rely on the source's
+/// Unlike a [`Recorder`](keylane_testkit::recorder::Recorder), the ledger does not rely on the source's
 /// events. Unless [`began`](Self::began) is used, it accepts calls from a member that has lost a
 /// queue but has not noticed yet.
 #[derive(Debug, Clone, Default)]

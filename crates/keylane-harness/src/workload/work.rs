@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 ///
 /// ```
 /// use std::time::Duration;
-/// use keylane_testkit::workload::Work;
+/// use keylane_harness::workload::Work;
 ///
 /// assert_eq!("spin:10us".parse(), Ok(Work::Spin(Duration::from_micros(10))));
 /// "none".parse::<Work>()?.run();
-/// # Ok::<(), keylane_testkit::workload::ParseWorkError>(())
+/// # Ok::<(), keylane_harness::workload::ParseWorkError>(())
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Work {

@@ -2,12 +2,12 @@
 //!
 //! A member is a new process of the test binary that runs one named test. In an ordinary test run,
 //! that test finds no [`Member`] and returns at once. All members write to one
-//! [journal](crate::journal).
+//! [journal](keylane_testkit::journal).
 //!
 //! ```no_run
 //! use keylane_testkit::guarantee::Scope;
 //! use keylane_testkit::journal::Reader;
-//! use keylane_testkit::members::{Member, Members};
+//! use keylane_harness::members::{Member, Members};
 //! use keylane_testkit::recorder::{Recorded, Recorder};
 //!
 //! #[test]
@@ -41,10 +41,10 @@ use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::guarantee::{MemberId, Scope};
-use crate::journal::Journal;
 use crate::process::{Process, test_command, wait_for_stop_request};
-use crate::recorder::Recorder;
+use keylane_testkit::guarantee::{MemberId, Scope};
+use keylane_testkit::journal::Journal;
+use keylane_testkit::recorder::Recorder;
 
 #[cfg(test)]
 mod tests;

@@ -11,7 +11,7 @@ use super::prng::{chance, mix};
 ///
 /// ```
 /// use keylane_source::{Offset, QueueId};
-/// use keylane_testkit::workload::{Fault, Faults};
+/// use keylane_harness::workload::{Fault, Faults};
 ///
 /// let faults = Faults { seed: 7, fail_rate: 0.1, panic_rate: 0.01 };
 /// match faults.decide(QueueId::new("orders", 0), Offset::ZERO, 1) {

@@ -3,7 +3,7 @@
 //!
 //! ```
 //! use std::time::Duration;
-//! use keylane_testkit::arrivals::{Arrival, Arrivals};
+//! use keylane_harness::arrivals::{Arrival, Arrivals};
 //!
 //! // A thousand a second, of ten keys, in two queues.
 //! let arrival = |nth: u32| Arrival {

@@ -123,7 +123,7 @@ mod tests {
         let mut stopped = cat();
         assert_eq!(stopped.try_wait().unwrap(), None);
         stopped.request_stop();
-        crate::wait::until("the exit", || stopped.try_wait().unwrap().is_some());
+        keylane_testkit::wait::until("the exit", || stopped.try_wait().unwrap().is_some());
         assert!(stopped.wait().unwrap().success());
 
         let mut terminated = cat();

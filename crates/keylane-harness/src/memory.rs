@@ -35,7 +35,7 @@ type Generator = dyn Fn(QueueId, Range<u64>, FetchLimits, &mut Vec<Message>) + S
 ///
 /// ```
 /// use keylane_source::{Message, Offset, QueueId};
-/// use keylane_testkit::memory::MemoryTopic;
+/// use keylane_harness::memory::MemoryTopic;
 ///
 /// let topic = MemoryTopic::generate("numbers", 4, 1_000, |queue, offset| {
 ///     Message::new(queue, offset).with_key(format!("key-{}", offset.get() % 10))
@@ -519,3 +519,6 @@ impl Source for MemorySource {
         None
     }
 }
+
+#[cfg(test)]
+mod conformance;

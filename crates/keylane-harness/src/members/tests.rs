@@ -5,9 +5,9 @@ use std::time::Duration;
 use keylane_source::{Message, Offset, QueueId};
 
 use super::*;
-use crate::guarantee::{Event, Outcome};
-use crate::journal::Reader;
-use crate::wait;
+use keylane_testkit::guarantee::{Event, Outcome};
+use keylane_testkit::journal::Reader;
+use keylane_testkit::wait;
 
 /// The body of a member process, not a test. It handles one message, whose key is the `spec`.
 #[test]

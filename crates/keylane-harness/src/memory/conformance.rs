@@ -2,8 +2,8 @@
 
 use keylane_source::{Message, Offset, QueueId, Watermark};
 
-use crate::conformance::{Capabilities, Capability, Fixture, Record};
 use crate::memory::{MemorySource, MemoryTopic};
+use keylane_testkit::conformance::{Capabilities, Capability, Fixture, Record};
 
 /// A fixture that buffers produced messages until the first source is created.
 struct Memory {
@@ -58,4 +58,4 @@ impl Fixture for Memory {
     }
 }
 
-crate::source_conformance!(Memory);
+keylane_testkit::source_conformance!(Memory);
