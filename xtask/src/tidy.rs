@@ -11,6 +11,7 @@ use std::process::Command;
 use crate::folders::root;
 use crate::outcome::{Ended, Failure, say};
 
+mod habits;
 mod links;
 mod readme;
 mod rules;
@@ -38,12 +39,14 @@ pub(crate) fn run() -> Ended {
     let files = files()?;
     let mut findings = Vec::new();
     let mut looked_at = 0;
+    let mut habits = habits::Habits::default();
     let mut pages = BTreeMap::new();
     for file in &files {
         // Skip binary files, and deleted files that Git still lists.
         let Ok(text) = fs::read_to_string(root().join(file)) else { continue };
         looked_at += 1;
         findings.extend(rules::check(file, &text));
+        habits.count(file, &text);
         if file == "README.md" {
             findings
                 .extend(readme::check(&text, &|path| fs::read_to_string(root().join(path)).ok()));
@@ -54,6 +57,7 @@ pub(crate) fn run() -> Ended {
     }
     let tested = fs::read_to_string(root().join(links::TESTED)).unwrap_or_default();
     findings.extend(links::check(&pages, &tested, &|path| root().join(path).exists()));
+    findings.extend(habits.findings());
     findings.iter().for_each(|finding| say(&finding.to_string()));
     match findings.len() {
         0 => {

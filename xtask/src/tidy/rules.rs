@@ -102,7 +102,7 @@ fn each_line(file: &str, line: &str, found: &mut dyn FnMut(String)) {
     }
 }
 
-fn is_published(file: &str) -> bool {
+pub(super) fn is_published(file: &str) -> bool {
     let Some((name, _)) = file.strip_prefix("crates/").and_then(|it| it.split_once('/')) else {
         return false;
     };
@@ -173,7 +173,7 @@ fn engine(file: &str, text: &str, found: &mut dyn FnMut(usize, String)) {
 ///
 /// This relies on rustfmt's layout: a test item ends at the first line that is indented no further
 /// than its attribute and ends with `;`, `}` or `,`.
-fn code(text: &str) -> impl Iterator<Item = (usize, &str)> {
+pub(super) fn code(text: &str) -> impl Iterator<Item = (usize, &str)> {
     let mut test_item = None;
     text.lines().enumerate().filter(move |(_, line)| {
         let code = line.trim_start();
