@@ -33,6 +33,7 @@ use parking_lot::Mutex;
 
 use super::fetch::witness::Witnesses;
 use super::locks::UnlockHolds;
+use super::queue::Queue;
 use super::{Member, random};
 use crate::client::now_ms;
 use crate::config::StateTopic;
@@ -288,7 +289,11 @@ impl Handover {
             return self.deferred.push(Action::Emit(SourceEvent::CommitResult { commit, result }));
         }
         let last_read = source.fetcher.witnesses.newest(commit.queue).map(Into::into);
-        self.shared.keeper.lock().set_last_read(commit.queue, last_read);
+        // The member forgets its witness as soon as the queue is allocated to another member.
+        if last_read.is_some() || !source.queues.get(&commit.queue).is_some_and(Queue::is_revoking)
+        {
+            self.shared.keeper.lock().set_last_read(commit.queue, last_read);
+        }
         self.shared.keeper.lock().commit(commit, now_ms());
         self.dispatch();
     }

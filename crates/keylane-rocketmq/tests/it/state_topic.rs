@@ -325,7 +325,7 @@ fn next_event<T>(member: &mut Member, mut pick: impl FnMut(SourceEvent) -> Optio
 }
 
 #[test]
-fn a_service_trusts_a_record_of_0_1_7_and_writes_what_that_trusts() {
+fn a_service_trusts_a_record_of_0_1_7_and_continues_it() {
     let (cluster, client, mut member, mut expected) = released_queue();
     let queue = queue("a", 0);
     assert_eq!(member.source.client_id(), format!("pod-0{MARK}"));
@@ -352,7 +352,12 @@ fn a_service_trusts_a_record_of_0_1_7_and_writes_what_that_trusts() {
         matches!(it, SourceEvent::CommitResult { result: Ok(()), .. }).then_some(())
     });
     let written = records(&cluster, "a", "state").pop().unwrap()["body"].take();
-    (expected["offset"], expected["token"]) = (stored(queue), stored(slot(queue)));
+    expected["offset"] = json!(103);
+    expected["held_back"] = json!(true);
+    assert_eq!(stored(queue), 102);
+    expected["token"] = stored(slot(queue));
+    expected["last_read"] = written["last_read"].clone();
+    assert_eq!(written["last_read"]["offset"], 109);
     expected["time_ms"] = written["time_ms"].clone();
     expected["stream"] = json!(written["stream"].as_u64().unwrap());
     assert_eq!(written, expected);

@@ -350,7 +350,7 @@ impl Keeper {
             token: Token::NONE,
             stored: watermark,
             commit,
-            has_list: !metadata.is_empty(),
+            has_list: !metadata.is_empty() || self.tenures[&queue].passes_on_check(),
             recorded: Recorded::Unneeded,
             purpose,
             stage: Stage::Publishing { until_ms: now_ms + millis(PUBLISH_TIMEOUT) },

@@ -23,6 +23,7 @@ pub(super) fn queue_tag(queue: &str) -> String {
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", content = "body", rename_all = "snake_case")]
+#[expect(clippy::large_enum_variant, reason = "nearly all records are the large one")]
 pub(super) enum Record {
     Queue(QueueRecord),
     /// A member that takes no part in the handover was seen. This invalidates all earlier queue

@@ -21,6 +21,8 @@ pub(super) struct Tenure {
     sealed: Token,
     witness: Option<Witness>,
     last_read: Option<LastRead>,
+    /// Whether `last_read` comes from a record that was not trusted, and no pull has checked it yet.
+    is_unchecked: bool,
     /// How far the queue was read. A filter can take this past the last message.
     position: u64,
     /// The watermark of the last commit.
@@ -44,6 +46,7 @@ impl Tenure {
             sealed: first,
             witness: record.and_then(|it| it.witness),
             last_read: inheritance.last_read,
+            is_unchecked: record.is_none() && inheritance.last_read.is_some(),
             position: 0,
             watermark,
             read: record.filter(|it| it.held_back).map(|it| it.stored_offset()..watermark + 1),
@@ -56,6 +59,7 @@ impl Tenure {
     }
 
     pub(super) fn fetched(&mut self, fetch: &Fetch) {
+        self.is_unchecked = false;
         self.position = self.position.max(fetch.position.get());
         let first = fetch.messages.first().map(|it| it.offset().get());
         let start = self.read.take().map(|read| read.start).or(first);
@@ -72,7 +76,14 @@ impl Tenure {
     }
 
     pub(super) fn set_last_read(&mut self, last_read: Option<LastRead>) {
+        self.is_unchecked &= self.last_read == last_read;
         self.last_read = last_read;
+    }
+
+    /// Returns whether the next owner needs a commit's record even if it has no metadata, because
+    /// that owner may be the first to check whether the queue has reused its offsets.
+    pub(super) fn passes_on_check(&self) -> bool {
+        self.is_unchecked
     }
 
     /// Records a seek. Unless the seek goes to the watermark, the next commit writes a record to

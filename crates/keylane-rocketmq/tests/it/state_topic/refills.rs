@@ -52,6 +52,38 @@ fn the_next_owner_delivers_new_messages_below_the_committed_offset() {
 }
 
 #[test]
+fn an_owner_that_never_pulls_leaves_the_check_to_the_next() {
+    const PULL: i32 = 11;
+    let (cluster, group, config) = local();
+    let config = config.state_topic("state");
+    group.run(&config);
+    refill(&cluster, 0);
+    cluster.trap(|_, code, fields| {
+        let is_own = code == PULL && fields["consumerGroup"] == "g";
+        is_own.then_some(What::Ignore)
+    });
+    let member = group.start(&config);
+    until_so("it reads both queues", || {
+        member.metrics().queues.iter().filter(|queue| queue.epoch.is_some()).count() == 2
+    });
+    member.stop(STOP).unwrap();
+    cluster.trap(|_, _, _| None);
+    assert_eq!(delivered(&group, &config), Vec::from_iter(0..8));
+}
+
+#[test]
+fn the_last_commit_of_a_revoked_queue_names_its_last_message() {
+    let (cluster, group, config) = local();
+    group.deploy(&config.state_topic("state"));
+    let mut lists = records(&cluster, "a", "state");
+    lists.retain(|record| record["body"]["metadata"].as_str().is_some_and(|text| !text.is_empty()));
+    assert!(!lists.is_empty());
+    for record in lists {
+        assert!(record["body"]["last_read"].is_object(), "{record}");
+    }
+}
+
+#[test]
 fn an_intact_queue_resumes_at_the_committed_offset_when_its_list_has_expired() {
     let (cluster, group, config) = local();
     let config = config.state_topic("state");
