@@ -213,11 +213,14 @@ impl Writer {
     fn take(&mut self, command: Command) -> bool {
         match command {
             Command::Call(request, call) => {
-                if Instant::now() >= call.deadline {
+                // Connecting takes time, so check the deadline again afterwards.
+                let is_late = || Instant::now() >= call.deadline;
+                let connected = if is_late() { Ok(()) } else { self.connect() };
+                if let Err(error) = connected {
+                    call.reply.complete(Err(error));
+                } else if is_late() {
                     let error = format!("no connection within {:?}", call.deadline - call.sent);
                     call.reply.complete(Err(Error::timeout(error).context(&self.shared.address)));
-                } else if let Err(error) = self.connect() {
-                    call.reply.complete(Err(error));
                 } else {
                     self.send(&request, call);
                 }

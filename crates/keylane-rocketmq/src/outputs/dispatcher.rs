@@ -11,7 +11,7 @@ use std::time::Instant;
 use keylane_source::{Output, OutputBatch, QueueId, SourceError, Unsent};
 
 use super::lane::{Lane, Part};
-use super::rejections::Rejections;
+use super::rejections::{Rejection, Rejections};
 use super::topic::{Refusal, Topic, select};
 use crate::dead_letter::Undurable;
 use crate::wire::request::Request;
@@ -93,6 +93,7 @@ impl Dispatcher {
         for (name, outputs) in by_topic {
             let part = Part { source, deadline, outputs };
             let topic = self.topics.entry(name.clone()).or_insert_with(|| Topic::new(now));
+            topic.record_use(now);
             if let Some(route) = topic.route() {
                 self.distribute(&name, &route, part, now);
             } else {
@@ -128,8 +129,8 @@ impl Dispatcher {
         let mut error = format!("send outputs to {name}: no queue is writable");
         if let Some(topic) = self.topics.get_mut(name) {
             topic.mark_stale(now);
-            // A topic without any writable queue has an outage, which must fail no message.
-            if !queues.is_empty() {
+            // An outage must fail no message.
+            if !queues.is_empty() && !topic.is_in_outage(highest) {
                 topic.record_missing(highest, now);
                 self.rejections.set(name, topic.rejection(now));
                 error = format!("send outputs to {name}: it has no writable queue {highest}");
@@ -175,12 +176,7 @@ impl Dispatcher {
             self.undurable.record(to.broker().unwrap_or_default(), durability, now);
         }
         let (error, is_in_doubt) = match result.map(Durability::require) {
-            Ok(Ok(())) => {
-                for source in lane.record_stored(count, now) {
-                    self.batches.progress(source).open_parts -= 1;
-                }
-                return;
-            }
+            Ok(Ok(())) => return lane.record_stored(count, now),
             Ok(Err(error)) => (error, false),
             Err(error) => {
                 let refusal = topic.handle_failure(&error, style, lane.outputs().take(count), now);
@@ -199,11 +195,22 @@ impl Dispatcher {
     /// Returns the requests that can start now, and the results of the batches that are complete.
     pub(super) fn poll(&mut self, now: Instant) -> Vec<Action> {
         let mut actions = self.start_requests(now);
-        for (name, topic) in &mut self.topics {
-            if topic.begin_lookup(now) {
-                actions.push(Action::LookUp(name.clone()));
+        self.topics.retain(|name, topic| {
+            if !topic.begin_lookup(now) {
+                return true;
             }
-        }
+            let lanes = || self.lanes.iter().filter(|(to, _)| to.topic() == name);
+            if self.rejections.take_consulted(name) || lanes().any(|(_, lane)| !lane.is_idle()) {
+                topic.record_use(now);
+            }
+            if topic.is_unused(now) {
+                self.lanes.retain(|to, _| to.topic() != name);
+                self.rejections.set(name, Rejection::default());
+                return false;
+            }
+            actions.push(Action::LookUp(name.clone()));
+            true
+        });
         actions.extend(self.batches.take_complete());
         actions
     }
@@ -215,7 +222,11 @@ impl Dispatcher {
         }
         let mut actions = Vec::new();
         for (&to, lane) in &mut self.lanes {
-            if !lane.is_ready(now) {
+            let is_ready = lane.is_ready(now);
+            for source in lane.take_complete() {
+                self.batches.progress(source).open_parts -= 1;
+            }
+            if !is_ready {
                 continue;
             }
             let requests = in_flight.entry(to.broker()).or_default();

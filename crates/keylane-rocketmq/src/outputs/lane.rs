@@ -35,6 +35,9 @@ pub(super) struct Lane {
     /// How many of the first outputs are in flight, and the style of their request.
     in_flight: Option<(usize, Style)>,
     doubt: Doubt,
+    /// The sources of the parts that are stored. A handover must not precede a late copy either, so
+    /// these wait until there is no doubt.
+    complete: Vec<QueueId>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -120,23 +123,29 @@ impl Lane {
         self.parts.iter().flat_map(|part| &part.outputs).map(|(_, output)| output)
     }
 
-    /// Drops the first `count` outputs, which are stored. Returns the sources of the parts that are
-    /// now complete.
-    pub(super) fn record_stored(&mut self, mut count: usize, now: Instant) -> Vec<QueueId> {
+    /// Drops the first `count` outputs, which are stored.
+    pub(super) fn record_stored(&mut self, mut count: usize, now: Instant) {
         if self.doubt == Doubt::Unanswered {
             self.doubt = Doubt::SettlesAt(now + SETTLE_TIME);
         }
-        let mut complete = Vec::new();
         while let (Some(part), 1..) = (self.parts.front_mut(), count) {
             let stored = count.min(part.outputs.len());
             part.outputs.drain(..stored);
             count -= stored;
             if part.outputs.is_empty() {
-                complete.push(part.source);
+                self.complete.push(part.source);
                 self.parts.pop_front();
             }
         }
-        complete
+    }
+
+    /// Removes and returns the sources of the parts whose success may be reported.
+    pub(super) fn take_complete(&mut self) -> Vec<QueueId> {
+        if self.doubt == Doubt::None { std::mem::take(&mut self.complete) } else { Vec::new() }
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.parts.is_empty() && self.complete.is_empty() && !self.is_in_flight()
     }
 
     /// Removes all parts, because none may overtake outputs that have failed.

@@ -17,7 +17,14 @@ pub(super) const GRACE: Duration = Duration::from_secs(5);
 pub(super) struct Rejections {
     /// Whether `topics` has an entry. Shards usually take no lock.
     has_any: AtomicBool,
-    topics: RwLock<HashMap<String, Rejection>>,
+    topics: RwLock<HashMap<String, Entry>>,
+}
+
+#[derive(Debug, Default)]
+struct Entry {
+    rejection: Rejection,
+    /// Whether the engine has checked an output against it since the flag was last taken.
+    is_consulted: AtomicBool,
 }
 
 /// What a topic is known not to accept.
@@ -65,16 +72,24 @@ impl Rejections {
         if rejection == Rejection::default() {
             topics.remove(topic);
         } else {
-            topics.insert(topic.to_owned(), rejection);
+            topics.entry(topic.to_owned()).or_default().rejection = rejection;
         }
         self.has_any.store(!topics.is_empty(), Ordering::Release);
+    }
+
+    pub(super) fn take_consulted(&self, topic: &str) -> bool {
+        let topics = self.topics.read();
+        topics.get(topic).is_some_and(|entry| entry.is_consulted.swap(false, Ordering::Relaxed))
     }
 
     fn read<T>(&self, output: &Output, read: impl FnOnce(&Rejection) -> T) -> Option<T> {
         if !self.has_any.load(Ordering::Acquire) {
             return None;
         }
-        self.topics.read().get(output.topic()).map(read)
+        let topics = self.topics.read();
+        let entry = topics.get(output.topic())?;
+        entry.is_consulted.store(true, Ordering::Relaxed);
+        Some(read(&entry.rejection))
     }
 }
 

@@ -4,6 +4,7 @@
 //! Name servers forget a topic while all its brokers are down. So the last route stays in use, and
 //! the topic counts as deleted only once a broker reports that too.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -18,6 +19,8 @@ use crate::{Error, Route};
 /// How often a topic is looked up while it is missing, or lacks a queue.
 const RECHECK_EVERY: Duration = Duration::from_millis(500);
 
+/// A topic is forgotten after this long without an output, because its name may come from a message.
+pub(super) const UNUSED_AFTER: Duration = Duration::from_secs(600);
 /// The most bytes of a request with several outputs. Larger ones gain no throughput, and hold the
 /// broker's lock on its log for longer.
 const REQUEST_BYTES_MAX: usize = 256 << 10;
@@ -43,6 +46,9 @@ pub(super) struct Topic {
     look_up_at: Option<Instant>,
     /// The highest queue index that an output has needed in vain, and since when one has.
     wanted: Option<(usize, Instant)>,
+    /// The most brokers that a route has had, and that route's number of queues.
+    widest: (usize, usize),
+    used_at: Instant,
     style: Style,
     request_bytes_max: usize,
     refused_size: Option<usize>,
@@ -64,6 +70,8 @@ impl Topic {
             is_unlisted: false,
             look_up_at: Some(now),
             wanted: None,
+            widest: (0, 0),
+            used_at: now,
             style: Style::Plain,
             request_bytes_max: REQUEST_BYTES_MAX,
             refused_size: None,
@@ -101,6 +109,9 @@ impl Topic {
         match found {
             Ok(Some(route)) => {
                 self.wanted.take_if(|(index, _)| *index < route.selectable().len().max(1));
+                if brokers(route) >= self.widest.0 {
+                    self.widest = (brokers(route), route.selectable().len());
+                }
                 self.route = Some(Arc::new(route.clone()));
                 self.is_unlisted = false;
             }
@@ -114,6 +125,20 @@ impl Topic {
         }
         let age = if self.wanted.is_some() { RECHECK_EVERY } else { ROUTE_AGE_MAX };
         self.look_up_at = Some(now + age);
+    }
+
+    /// Returns whether the route lacks the queue with this index only because it has lost a broker.
+    pub(super) fn is_in_outage(&self, index: usize) -> bool {
+        let (most_brokers, queues) = self.widest;
+        index < queues && self.route.as_deref().is_some_and(|route| brokers(route) < most_brokers)
+    }
+
+    pub(super) fn record_use(&mut self, now: Instant) {
+        self.used_at = now;
+    }
+
+    pub(super) fn is_unused(&self, now: Instant) -> bool {
+        now >= self.used_at + UNUSED_AFTER
     }
 
     /// Records that an output needs the queue with this index, which the topic lacks.
@@ -173,6 +198,10 @@ impl Topic {
             message_type: self.message_type,
         }
     }
+}
+
+fn brokers(route: &Route) -> usize {
+    route.selectable().iter().map(|queue| queue.broker()).collect::<BTreeSet<_>>().len()
 }
 
 /// Returns the index of an output's queue among the `queues` that producers select from. Outputs

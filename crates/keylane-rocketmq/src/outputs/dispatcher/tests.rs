@@ -5,6 +5,7 @@ use keylane_source::OutputCheck;
 use super::*;
 use crate::outputs::lane::SETTLE_TIME;
 use crate::outputs::rejections::GRACE;
+use crate::outputs::topic::UNUSED_AFTER;
 use crate::wire::body::from_json;
 use crate::wire::properties;
 use crate::wire::reply::Failure;
@@ -138,6 +139,49 @@ fn new_outputs_wait_until_a_request_without_a_response_has_settled() {
     assert_eq!(rig.dispatcher.next_due(), Some(rig.now + SETTLE_TIME));
     rig.now += SETTLE_TIME;
     assert_eq!(rig.poll(), ["to 0: b2 b3"]);
+}
+
+#[test]
+fn a_batch_that_is_only_the_probe_also_waits_until_the_lane_has_settled() {
+    let mut rig = Rig::routed();
+    rig.send(0, "b1");
+    rig.respond(0, Err(Error::timeout("no response")));
+    assert_eq!(rig.send(0, "b1"), ["to 0: b1"]);
+    assert_eq!(rig.stored(0), [""; 0]);
+    rig.now += SETTLE_TIME;
+    assert_eq!(rig.poll(), ["0 is stored"]);
+}
+
+#[test]
+fn a_queue_that_has_left_the_route_with_its_broker_fails_no_message() {
+    let json = br#"{"brokerDatas":[{"brokerAddrs":{"0":"h:1"},"brokerName":"a"},
+        {"brokerAddrs":{"0":"h:2"},"brokerName":"b"}],
+        "queueDatas":[{"brokerName":"a","perm":6,"readQueueNums":2,"writeQueueNums":2},
+        {"brokerName":"b","perm":6,"readQueueNums":2,"writeQueueNums":2}]}"#;
+    let mut rig = Rig::routed();
+    rig.find(Some(Route::new("out", from_json(json).unwrap())));
+    rig.find(Some(route()));
+    for (partition, is_accepted) in [(3, true), (4, false)] {
+        let output = output("b1").with_partition(partition);
+        let batch = OutputBatch::new(QueueId::on_broker("in", "a", 0), vec![output.clone()], None);
+        rig.dispatcher.accept(batch, rig.now);
+        assert!(rig.poll().contains(&"0 has failed: [0]".to_owned()));
+        assert_eq!(rig.check(&output).1.is_ok(), is_accepted, "{partition}");
+    }
+}
+
+#[test]
+fn a_missing_topic_is_looked_up_only_while_outputs_need_it() {
+    let mut rig = Rig::new();
+    rig.send(0, "b1");
+    rig.find(None);
+    rig.now += UNUSED_AFTER;
+    assert!(rig.check(&output("b1")).1.is_err());
+    assert_eq!(rig.poll(), ["look up out"]);
+    rig.find(None);
+    rig.now += UNUSED_AFTER;
+    assert_eq!(rig.poll(), [""; 0]);
+    assert_eq!(rig.dispatcher.next_due(), None);
 }
 
 #[test]

@@ -27,7 +27,7 @@ pub(crate) struct Sending {
     /// When the batch in flight was sent.
     sent_at: Option<Instant>,
     failure: Option<Failure>,
-    /// Whether the broker may still store outputs of the last batch, although that has failed.
+    /// Whether the broker may still store outputs of a batch that has failed since the last success.
     is_in_doubt: bool,
     deferred: Option<DeferredCommit>,
     /// When the next batch or the deferred commit is due.
@@ -69,7 +69,7 @@ impl Sending {
     ) {
         let sent_at = self.sent_at.take().unwrap_or(now);
         let earlier = self.failure.take();
-        self.is_in_doubt = unsent.is_some_and(|unsent| unsent.is_in_doubt);
+        self.is_in_doubt = unsent.is_some_and(|unsent| unsent.is_in_doubt || self.is_in_doubt);
         let Some(unsent) = unsent else {
             self.due_at = self.deferred.is_some().then_some(now);
             return;
@@ -110,7 +110,7 @@ impl Sending {
 
     /// Returns the state for a new assignment, which waits for the batch in flight.
     pub(super) fn reassigned(self) -> Self {
-        Self { sent_at: self.sent_at, ..Self::default() }
+        Self { sent_at: self.sent_at, is_in_doubt: self.is_in_doubt, ..Self::default() }
     }
 
     pub(crate) fn next_due(&self) -> Option<Instant> {
