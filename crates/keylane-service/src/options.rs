@@ -88,12 +88,15 @@ impl EngineOptions {
     }
 
     /// Creates the engine's builder with these options.
-    pub(crate) fn builder(&self, source: Box<dyn Source>, watches: &Arc<Watches>) -> Builder {
+    pub(crate) fn builder(&self, mut source: Box<dyn Source>, watches: &Arc<Watches>) -> Builder {
         let (keyed, unkeyed): (Vec<_>, Vec<_>) =
             self.routings.in_use().partition(|routing| routing.key.is_some());
         // A selected key replaces the source's order. So does the service's own normalization of
         // keys, but not for the messages that the source orders by queue.
-        let order = if unkeyed.is_empty() { None } else { source.default_order() };
+        // Kafka's order has no such messages, and adopting it would change the commit metadata, by
+        // which a member of 0.1.11 knows which outputs are stored.
+        let has_own_order = unkeyed.is_empty() || source.transactions().is_some();
+        let order = if has_own_order { None } else { source.default_order() };
         let mut builder = Consumer::builder(source);
         if !keyed.is_empty() {
             // The routing function never returns an error, because the engine would retry the

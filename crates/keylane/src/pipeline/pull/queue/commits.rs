@@ -138,8 +138,7 @@ impl Queue {
             // has to be redelivered before it can be marked as failed, so restart from the
             // committed offset.
             CommitOutcome::Failed(_) if reading.epoch.outputs.has_rejected() => {
-                self.fence(cx);
-                self.restart_from_commit(cx);
+                self.redeliver_rejected(cx)
             }
             _ => {}
         }

@@ -108,9 +108,21 @@ impl Queue {
         let has_rejected =
             self.reading().is_some_and(|reading| reading.epoch.outputs.has_rejected());
         if is_reading && has_rejected && !cx.is_stopping {
-            self.fence(cx);
-            self.restart_from_commit(cx);
+            self.redeliver_rejected(cx);
         }
+    }
+
+    /// Restarts at the committed offset, because the broker has rejected a finished message's output.
+    pub(super) fn redeliver_rejected(&mut self, cx: &mut StepContext<'_>) {
+        if let Some(to) = self.reading().and_then(|reading| reading.restart.as_ref()?.seek) {
+            log::error!(
+                target: "keylane",
+                "{}: the seek to {to:?} is cancelled, because an earlier output was rejected; repeat it",
+                self.id
+            );
+        }
+        self.fence(cx);
+        self.restart_from_commit(cx);
     }
 
     /// Repeats a failed batch, or sends the deferred commit, when that is due.
