@@ -1,7 +1,7 @@
 //! A service that posts the messages of two topics to the HTTP API at `API`, as the README shows.
 //! `NOTIFY_GROUP` and `NOTIFY_KAFKA__SERVERS` or `NOTIFY_ROCKETMQ__SERVERS` select its source.
 
-use keylane_service::{BoxError, Call, Route, Service, Throttled, Unavailable};
+use keylane_service::{BoxError, Call, Permanent, Route, Service, Throttled, Unavailable};
 use std::time::Duration;
 
 #[derive(serde::Deserialize)]
@@ -10,7 +10,9 @@ struct Order {
 }
 
 fn post(api: &str, path: &str, number: u64) -> Result<(), BoxError> {
-    match ureq::post(format!("{api}/{path}/{number}")).send_empty() {
+    let request = ureq::post(format!("{api}/{path}/{number}")).config();
+    match request.timeout_global(Some(Duration::from_secs(10))).build().send_empty() {
+        Err(error @ ureq::Error::StatusCode(400 | 422)) => Err(Permanent::new(error).into()),
         Err(ureq::Error::StatusCode(429)) => Err(Throttled::new(Duration::from_secs(1)).into()),
         sent => Ok(sent.map(drop).map_err(Unavailable::new)?),
     }
