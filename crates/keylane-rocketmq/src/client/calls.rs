@@ -74,12 +74,14 @@ pub(crate) struct Call {
     timeout: Timeout,
     /// When the server had read the request at the latest. Set once a newer one has a response.
     read_by: Option<Instant>,
+    /// Whether the request stores messages, so that it must not arrive late.
+    pub(crate) stores: bool,
     pub(crate) reply: Reply,
 }
 
 impl Call {
     pub(crate) fn new(sent: Instant, timeout: Timeout, reply: Reply) -> Self {
-        Self { sent, deadline: sent + timeout.total, timeout, read_by: None, reply }
+        Self { sent, deadline: sent + timeout.total, timeout, read_by: None, stores: false, reply }
     }
 
     /// Returns the call with a callback that `wrap` builds around the present one.
@@ -113,7 +115,7 @@ impl Call {
     /// Returns a function that creates a call with the same deadline.
     pub(crate) fn repeater(&self) -> impl FnOnce(Reply) -> Self + use<> {
         let Self { sent, deadline, timeout, .. } = *self;
-        move |reply| Self { sent, deadline, timeout, read_by: None, reply }
+        move |reply| Self { sent, deadline, timeout, read_by: None, stores: false, reply }
     }
 }
 
@@ -233,6 +235,10 @@ impl Calls {
     /// Returns whether a frame is arriving, or a recent one was slow.
     pub(crate) fn is_congested(&self, now: Instant) -> bool {
         self.is_receiving || self.slow_frame_at.is_some_and(|at| now < at + CONGESTION_LASTS)
+    }
+
+    pub(crate) fn has_unanswered_send(&self) -> bool {
+        self.waiting.values().any(|call| call.stores)
     }
 
     /// Returns whether any connection of this link has ever received a frame.

@@ -240,7 +240,8 @@ impl Writer {
         true
     }
 
-    fn send(&mut self, request: &Request, call: Call) {
+    fn send(&mut self, request: &Request, mut call: Call) {
+        call.stores = matches!(request.code, code::SEND_MESSAGE_V2 | code::SEND_BATCH_MESSAGE);
         let opaque = self.shared.calls.lock().next_request_id();
         let bytes = match request.encode(opaque) {
             Ok(bytes) => bytes,
@@ -340,6 +341,10 @@ impl Writer {
     /// dropped.
     fn close(&mut self) {
         self.flush();
+        // The kernel would otherwise keep retransmitting that send after the process has exited.
+        if self.shared.calls.lock().has_unanswered_send() {
+            return self.abort(&Error::closed());
+        }
         self.hang_up(&Error::closed());
     }
 }
