@@ -553,7 +553,7 @@ impl Source for SimSource {
         has_transactions.then_some(self)
     }
 
-    fn output_sink(&mut self) -> Option<&mut dyn keylane_source::OutputSink> {
+    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
         let has_output_sink = self.world.lock().plan.has_output_sink;
         has_output_sink.then_some(self)
     }
@@ -601,10 +601,6 @@ impl Source for SimSource {
 
     fn traffic(&self) -> Traffic {
         Traffic::default()
-    }
-
-    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
-        None
     }
 
     fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
