@@ -277,7 +277,8 @@ impl<S> Call<S> {
         }
     }
 
-    /// Sets the message. The attempt is one more than its [redeliveries](Message::with_broker_redeliveries).
+    /// Sets the message. The attempt is one more than its
+    /// [redeliveries](Message::with_broker_redeliveries).
     #[must_use]
     pub fn with_message(self, message: Message) -> Self {
         Self { message, ..self }

@@ -159,8 +159,8 @@ impl Source for RocketMqSource {
 
     fn info(&self) -> SourceInfo {
         let mut info = SourceInfo::default();
-        // Without room for metadata, the engine drains a revoked queue to a single offset, and reports the
-        // messages that will be redelivered.
+        // Without room for metadata, the engine drains a revoked queue to a single offset, and
+        // reports the messages that will be redelivered.
         if self.member.config.state_topic.is_some()
             && self.handover.as_deref().is_none_or(Handover::is_storing)
         {

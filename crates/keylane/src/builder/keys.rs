@@ -18,8 +18,8 @@ use crate::outcome::BoxError;
 /// order or the storage of messages.
 impl ConsumerBuilder {
     /// Sets a function that derives a message's routing key, which is used instead of the message's
-    /// own key and of the source's [default order](keylane_source::Source::default_order). `None` means that the
-    /// message has no key.
+    /// own key and of the source's [default order](keylane_source::Source::default_order). `None`
+    /// means that the message has no key.
     ///
     /// The function must always return the same key for the same message. The thread that polls the
     /// source runs it or [waits for it](Self::route_threads), so it must not block or use the
@@ -70,7 +70,8 @@ impl ConsumerBuilder {
     }
 
     /// Sets how messages without a key are ordered. Default: [`NoKey::OneLane`], unless the source's
-    /// [default order](keylane_source::Source::default_order) keeps their queue's order, as RocketMQ's does.
+    /// [default order](keylane_source::Source::default_order) keeps their queue's order, as
+    /// RocketMQ's does.
     ///
     /// Unless this is set, a topic whose messages mostly have no key is reported as
     /// [`KeyMissing`](crate::ProblemKind::KeyMissing).
@@ -150,8 +151,9 @@ impl ConsumerBuilder {
     }
 
     /// Treats several routing keys as one key for ordering. Use it for an entity whose key has
-    /// several encodings. It replaces the source's [default order](keylane_source::Source::default_order), so
-    /// `order_by(0, |_, _| None)` orders by the bytes of the keys.
+    /// several encodings. It replaces the source's [default
+    /// order](keylane_source::Source::default_order), so `order_by(0, |_, _| None)` orders by the
+    /// bytes of the keys.
     ///
     /// The function gets a message and its routing key, and returns the key to order it by, or
     /// `None` for the routing key itself. Rules, reports and dead letters keep the routing key.

@@ -79,7 +79,8 @@ pub(crate) enum Verdict {
     /// The message was not delivered, or its result is ignored. It is redelivered, and no attempt
     /// is counted.
     Returned,
-    /// The message's batch failed as a whole, and is [split](super::settle::split). No attempt is counted.
+    /// The message's batch failed as a whole, and is [split](super::settle::split). No attempt is
+    /// counted.
     Split,
     /// An orderly listener, which handles one lane per call, has suspended the batch that starts
     /// with this message. The lane waits for the delay, and the batch is then retried one message

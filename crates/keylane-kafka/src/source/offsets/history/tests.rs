@@ -76,7 +76,7 @@ fn a_member_that_has_read_further_resets_once_it_reaches_the_lower_end() {
     history.on_end_reached(at(400)); // A follower's.
     assert_eq!(history.check_end(|| at(400)), None);
     assert!(
-        !history.lowest_end().is_some_and(|end| end < at(1_100)),
+        history.lowest_end().is_none_or(|end| end >= at(1_100)),
         "the part below 600 is still valid"
     );
     history.on_end_reached(at(600));
