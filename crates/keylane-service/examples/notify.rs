@@ -2,7 +2,6 @@
 //! `NOTIFY_GROUP` and `NOTIFY_KAFKA__SERVERS` or `NOTIFY_ROCKETMQ__SERVERS` select its source.
 
 use keylane_service::{BoxError, Call, Permanent, Route, Service, Throttled, Unavailable};
-use std::time::Duration;
 
 #[derive(serde::Deserialize)]
 struct Order {
@@ -10,10 +9,10 @@ struct Order {
 }
 
 fn post(api: &str, path: &str, number: u64) -> Result<(), BoxError> {
-    let request = ureq::post(format!("{api}/{path}/{number}")).config();
-    match request.timeout_global(Some(Duration::from_secs(10))).build().send_empty() {
+    let (url, second) = (format!("{api}/{path}/{number}"), std::time::Duration::from_secs(1));
+    match ureq::post(url).config().timeout_global(Some(10 * second)).build().send_empty() {
         Err(error @ ureq::Error::StatusCode(400 | 422)) => Err(Permanent::new(error).into()),
-        Err(ureq::Error::StatusCode(429)) => Err(Throttled::new(Duration::from_secs(1)).into()),
+        Err(ureq::Error::StatusCode(429)) => Err(Throttled::new(second).into()),
         sent => Ok(sent.map(drop).map_err(Unavailable::new)?),
     }
 }
@@ -25,8 +24,7 @@ async fn main() -> Result<(), BoxError> {
     let confirm = Route::json(|order: Order, api: Call<String>| post(&api, "orders", order.id));
     let service = Service::from_env("NOTIFY")?.route("balance", notify.dead_letter_topic("dead"));
     let service = service.route("orders", confirm.key_field("/account").dead_letter_topic("dead"));
-    service.run(std::env::var("API")?).await?; // Until SIGTERM.
-    Ok(())
+    Ok(service.run(std::env::var("API")?).await.map(drop)?) // Runs until SIGTERM.
 }
 
 #[cfg(test)]

@@ -76,6 +76,8 @@ pub(super) const SUITES: &[Suite] = &[
 
 /// Runs the suites that share one broker.
 fn test_at(running: &Running, depth: Depth) -> Ended {
+    // The examples come first, because they expect topics that no test has written to.
+    examples::run_against(running)?;
     // The tests mostly wait for sessions to expire, so run more of them at once than there are
     // cores.
     let mut tests = tests("keylane-kafka", running)?;
@@ -86,8 +88,7 @@ fn test_at(running: &Running, depth: Depth) -> Ended {
     if depth >= Depth::Deep {
         cli.envs(depth.variables()).args(SCHEMA_CRASH);
     }
-    nextest::run(cli)?;
-    examples::run_against(running)
+    nextest::run(cli)
 }
 
 fn test_state_topic(running: &Running) -> Ended {

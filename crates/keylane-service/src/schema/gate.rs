@@ -78,7 +78,8 @@ impl Gate {
     pub(super) fn new(source: Box<dyn Source>, registry: SchemaRegistry) -> std::io::Result<Self> {
         let (requests, requested) = mpsc::channel();
         let (respond, responses) = mpsc::channel();
-        let (shared, waker) = (registry.clone(), source.waker());
+        let shared = registry.clone();
+        let waker = source.waker();
         // The thread exits when the gate is dropped, after finishing its current request.
         std::thread::Builder::new().name("keylane-schemas".to_owned()).spawn(move || {
             for id in requested {

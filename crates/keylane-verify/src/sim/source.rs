@@ -7,8 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use keylane_source::{
-    EndOffset, Fetch, FetchLimits, LockReply, QueueId, QueueLocks, ResetCause, SeekTo, Source,
-    SourceError, SourceEvent,
+    EndOffset, Fetch, FetchLimits, LockReply, QueueId, ResetCause, SeekTo, SourceError, SourceEvent,
 };
 use keylane_testkit::guarantee::{Epoch, Event, Found, MemberId};
 

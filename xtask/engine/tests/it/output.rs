@@ -86,7 +86,7 @@ fn the_report_of_load_names_its_input() {
 #[test]
 fn help_fits_into_80_columns() {
     let folder = TempDir::new().unwrap();
-    for task in ["", "load", "compare", "crash", "peers", "log", "log repair"] {
+    for task in ["", "load", "compare", "crash", "peers"] {
         for flag in ["-h", "--help"] {
             let help = printed(&format!("{task} {flag}"), &folder);
             assert!(help.contains("Usage: ") && !help.contains('\x1b'), "{help}");

@@ -38,6 +38,10 @@ fn a_reader_passes_on_the_fields_that_it_does_not_know() {
     let mut records = RECORDS.lines().map(|line| line.parse::<Value>().unwrap());
     let mut status =
         records.rfind(|record| record["kind"] == "report").unwrap()["body"]["status"].take();
+    status["rules"] = json!([{
+        "id": "globex", "action": "pause", "tenant": "globex", "changed_by": "hooks-0",
+        "changed_ms": 1, "durable": true, "stored_in": "state_topic",
+    }]);
     let objects = ["", "/counters", "/partitions/0", "/rules/0", "/state_topic"];
     for object in objects {
         status.pointer_mut(object).unwrap()["later"] = 1.into();

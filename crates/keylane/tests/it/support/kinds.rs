@@ -2,7 +2,6 @@
 
 use std::sync::{Arc, LazyLock};
 
-use keylane::source::Source;
 use keylane::{
     BatchHandled, BatchOutcome, Consumer, ConsumerBuilder, Handled, Message, OrderlyStatus,
     Outcome, listen,
