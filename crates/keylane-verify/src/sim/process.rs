@@ -48,6 +48,7 @@ pub(super) struct Process {
     runtime: Runtime,
     spill: Option<(Scratch, Receiver<Job>)>,
     permits: Option<Arc<Permits>>,
+    may_be_throttled: bool,
     world: SharedWorld,
     events: Vec<SourceEvent>,
     polled: Result<(), SourceError>,
@@ -129,6 +130,7 @@ impl Process {
             sink: SimSink { world: world.clone(), member, epoch: None, pending: Vec::new() },
             runtime,
             permits,
+            may_be_throttled: plan.service.postpones,
             world: world.clone(),
             events: Vec::new(),
             polled: Ok(()),
@@ -182,6 +184,10 @@ impl Process {
             if permits.are_taken() || self.workers.iter().any(SimWorker::is_in_call) {
                 return false;
             }
+        }
+        // Throttled calls limit the permits even if the plan has no limits.
+        if self.may_be_throttled && self.source_loop.flow().permits.are_taken() {
+            return false;
         }
         match shard.task() {
             Some(task) => task.is_at_rest() && !shard.has_exited(),
