@@ -42,7 +42,7 @@ fn unrouted(message: &Message) -> Outcome {
     match message.queue().topic().starts_with("%RETRY%") {
         // RocketMQ's retry topic can hold messages of a topic that the group no longer reads.
         true => Outcome::Malformed(no_route(message)),
-        // The program's own source reads the wrong topic, whose messages must not be given up.
+        // The program's own source reads the wrong topic, whose messages must stay unfinished.
         false => Outcome::Stop(no_route(message)),
     }
 }

@@ -39,7 +39,7 @@ impl Share {
     }
 }
 
-/// Returns after what time the messages of a tenant that is down are given up, if they ever are.
+/// Returns when the messages of a tenant that is down are dead-lettered or skipped, if ever.
 pub(super) fn abandon_after(config: &Config) -> Option<Duration> {
     // One tenant's outage must not stop the consumer. And the successes of other topics do not show
     // that an independent topic's service is gone for good.
