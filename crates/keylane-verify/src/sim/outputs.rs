@@ -55,7 +55,7 @@ impl World {
             return handled;
         }
         let Item { queue, offset, epoch, .. } = *item;
-        self.outputs.produced.insert((member, epoch, queue, offset), item.lane.clone());
+        self.outputs.produced.insert((member, epoch, queue, offset), self.plan.called_lane(item));
         let payload = vec![0; usize::try_from(offset.get() % 300).expect("it is small")];
         let output = Output::to("out").with_key(offset.get().to_string()).with_payload(payload);
         let output = output.with_partition(u32::try_from(epoch).expect("it is small"));

@@ -332,7 +332,7 @@ pub(super) fn route(message: &Message) -> Result<Option<Bytes>, crate::BoxError>
 }
 
 /// Returns the message's optional routing key, or `None` if routing fails.
-fn routed_key(message: &Message) -> Option<Option<Bytes>> {
+pub(super) fn routed_key(message: &Message) -> Option<Option<Bytes>> {
     match (message.offset().get() % 37, message.key_bytes()) {
         (5 | 24, _) => None,
         (7, _) | (_, None) => Some(None),

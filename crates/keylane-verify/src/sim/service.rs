@@ -6,13 +6,13 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use keylane_source::{EndOffset, Message, QueueId};
-use keylane_testkit::guarantee::MemberId;
+use keylane_testkit::guarantee::{Lane, MemberId};
 
 use super::broker::position;
-use super::plan::{Plan, route};
+use super::plan::{Plan, route, routed_key};
 use super::process::Process;
 use super::random::Random;
-use super::world::{Desk, World};
+use super::world::{Desk, Item, World};
 use crate::config::{Config, Mode};
 use crate::pipeline::pull::crashes::mark;
 use crate::report::StopReport;
@@ -20,6 +20,9 @@ use crate::report::StopReport;
 /// The maximum number of consecutive redelivery calls while a new message waits. It allows for the
 /// retries of one failed batch, plus a margin.
 const REDELIVERIES_MAX: u64 = 48;
+
+/// The key that a process without routing errors gives to the messages that fail in the others.
+const RECOVERED: &str = "recovered";
 
 /// A run's settings for the service's behaviour.
 #[derive(Debug, Clone, Copy, Default)]
@@ -92,6 +95,16 @@ impl Plan {
         self.options.failure.exhausted != crate::Exhausted::Stop
     }
 
+    /// Returns the lane in which a process has called a message. The checkers assign no lane to a
+    /// message whose routing depends on the process, but commit metadata lists it under its key.
+    pub(super) fn called_lane(&self, item: &Item) -> Lane {
+        let is_recovered = self.service.routing_errors_pass
+            && self.routes
+            && self.options.mode == Mode::KeySharded
+            && routed_key(&Message::new(item.queue, item.offset)).is_none();
+        if is_recovered { Lane::key(RECOVERED) } else { item.lane.clone() }
+    }
+
     pub(super) fn route_version(&self, member: MemberId) -> Option<u32> {
         if self.service.changes_routing {
             Some(1 + member.0 % 2)
@@ -114,7 +127,7 @@ impl World {
         if service.routing_errors_pass && self.plan.routes && member.0 % 2 == 1 {
             config.route_by =
                 Some(Arc::new(|message: &Message| match message.offset().get() % 37 {
-                    5 | 24 => Ok(Some("recovered".into())),
+                    5 | 24 => Ok(Some(RECOVERED.into())),
                     _ => route(message),
                 }));
         }
