@@ -46,7 +46,7 @@ spec:
       enableServiceLinks: false
       containers:
         - name: keylane
-          image: example.com/keylane:0.2.0
+          image: example.com/keylane:0.3.0
           args: [forward, --config, /etc/keylane/forward.toml]
           env:
             - name: KEYLANE_FORWARD_ADMIN__TOKEN

@@ -48,7 +48,7 @@ spec:
           startupProbe: { tcpSocket: { port: 8080 }, periodSeconds: 1, failureThreshold: 120 }
       containers:
         - name: keylane
-          image: example.com/keylane:0.2.0
+          image: example.com/keylane:0.3.0
           args: [forward, --config, /etc/keylane/forward.toml]
           ports:
             - { name: probes, containerPort: 9464 }

@@ -6,8 +6,8 @@ use crate::ci::copy::WorkspaceCopy;
 use crate::ci::shell::{cargo, must_pass, program};
 use crate::outcome::{Ended, say};
 
-/// The commit of the latest release, 0.1.11.
-pub(crate) const LATEST: &str = "2e0a4a30";
+/// The commit of the latest release, 0.2.0.
+pub(crate) const LATEST: &str = "78cd51a2";
 
 /// Whether this clone has the commit; a shallow one may not.
 pub(crate) fn is_in_history(commit: &str) -> bool {

@@ -16,12 +16,7 @@ use crate::outcome::{Ended, Failure};
 use crate::releases::{self, LATEST};
 
 /// The blocks of the latest release's manual that no longer compile.
-const EXCEPTIONS: &[Exception] = &[
-    Exception { page: "docs/guide/kafka.md", code: "send_and_wait", step: "`send_and_wait`" },
-    Exception { page: "docs/guide/kafka.md", code: "fresh_timestamp", step: "`fresh_timestamp`" },
-    Exception { page: "docs/guide/start.md", code: "fresh_timestamp", step: "`fresh_timestamp`" },
-    Exception { page: "docs/service/service.md", code: "producer.flush", step: "`flush`" },
-];
+const EXCEPTIONS: &[Exception] = &[];
 
 /// Selects the blocks of a page that an upgrade step breaks. They must fail to compile.
 #[derive(Debug, Clone, Copy)]
