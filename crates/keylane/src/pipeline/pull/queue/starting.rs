@@ -1,0 +1,85 @@
+//! What an assigned queue waits for before its epoch, and how it takes over the group's commit.
+
+use std::time::{Duration, Instant};
+
+use keylane_source::{Fetch, SeekTo, SourceError, Watermark};
+
+use super::carry::Suspended;
+use super::{Queue, State};
+use crate::observer::Event;
+use crate::pipeline::pull::commit::Ahead;
+use crate::pipeline::pull::condition::Condition;
+use crate::pipeline::pull::context::StepContext;
+
+/// The state of an assigned queue that needs a response from the broker before it can be consumed.
+#[derive(Debug)]
+pub(crate) struct Starting {
+    pub(super) waits_for: WaitsFor,
+    /// When to send the next request. `None` while a response is awaited.
+    pub(super) retry_at: Option<Instant>,
+    pub(super) failures: u32,
+    pub(super) last_error: Option<SourceError>,
+    /// When the wait began, and when it is next reported.
+    pub(super) condition: Condition,
+    /// The epoch that an expired lease has suspended. Only set while the queue waits for its lease.
+    pub(super) suspended: Option<Box<Suspended>>,
+}
+
+/// The response that a starting queue is waiting for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum WaitsFor {
+    Lock,
+    /// The renewal of an expired lease.
+    Lease,
+    CommittedOffset,
+    /// The group's start position, which the source resolves because no offset is committed.
+    Start,
+}
+
+impl Queue {
+    pub(super) fn start(&mut self, waits_for: WaitsFor, retry_at: Option<Instant>, now: Instant) {
+        let condition = match &self.state {
+            State::Starting(starting) => starting.condition,
+            _ => Condition::new(now, Duration::ZERO),
+        };
+        self.state = State::Starting(Starting {
+            waits_for,
+            retry_at,
+            failures: 0,
+            last_error: None,
+            condition,
+            suspended: None,
+        });
+    }
+
+    /// Continues a starting queue whose timer has expired, and which has its lock if it needs one.
+    pub(super) fn continue_start(&mut self, cx: &mut StepContext<'_>) {
+        let State::Starting(starting) = &self.state else { return };
+        match starting.waits_for {
+            WaitsFor::Lease => self.restart_if_leased(cx),
+            _ if self.commits.committer().is_storing_outputs() => self.look_up(cx),
+            _ => cx.source.look_up_committed(self.id),
+        }
+    }
+
+    pub(super) fn dispatch_fetch(&mut self, fetch: Fetch, cx: &mut StepContext<'_>) {
+        self.handle_fetch(fetch, cx);
+    }
+
+    /// Starts an epoch from the commit that a lookup has returned.
+    pub(super) fn take_over(
+        &mut self,
+        watermark: Watermark,
+        metadata: String,
+        cx: &mut StepContext<'_>,
+    ) {
+        // Split off the crash mark, which leaves the list of finished messages.
+        let list = self.inherit_mark(&metadata, cx);
+        let ahead = self.commits.read(&list, watermark, cx.config).unwrap_or_else(|| {
+            cx.report(Event::RoutingChanged { queue: self.id });
+            Ahead::default()
+        });
+        self.commits.begin_from(Some(watermark), metadata);
+        self.open_epoch(SeekTo::Position(watermark.into()), ahead, cx);
+    }
+}
