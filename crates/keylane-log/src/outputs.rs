@@ -133,7 +133,7 @@ fn record<'a>(output: &'a Output, headers: &'a [(&'a [u8], Option<&'a [u8]>)]) -
         key: output.key(),
         payload: output.payload(),
         headers,
-        timestamp_ms: None,
+        timestamp_ms: output.timestamp_ms(),
         queue: output.partition(),
     }
 }

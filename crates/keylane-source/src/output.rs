@@ -1,4 +1,4 @@
-//! Messages that a listener produces, which are stored atomically with the consumed offsets.
+//! Messages that a listener produces, and the trait that stores them atomically with offsets.
 
 use std::fmt;
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::origin::without_foreign_origin;
-use crate::{Commit, Headers};
+use crate::{Commit, Headers, Message};
 
 mod topic_name;
 
@@ -27,16 +27,45 @@ pub struct Output {
     key: Option<Bytes>,
     payload: Option<Bytes>,
     headers: Headers,
+    timestamp_ms: Option<i64>,
 }
 
 impl Output {
     /// Creates a message for this topic, without key, payload or headers.
     pub fn to(topic: impl AsRef<str>) -> Self {
-        let topic = TopicName::new(topic.as_ref());
-        Self { topic, partition: None, key: None, payload: None, headers: Headers::default() }
+        Self {
+            topic: TopicName::new(topic.as_ref()),
+            partition: None,
+            key: None,
+            payload: None,
+            headers: Headers::default(),
+            timestamp_ms: None,
+        }
     }
 
-    /// Sets the partition. By default, the partition is derived from the key.
+    /// Creates a message for this topic with the key, payload, [headers](Self::with_headers) and
+    /// [timestamp](Self::with_timestamp_ms) of `message`. An absent key stays absent, and a
+    /// tombstone stays a tombstone.
+    ///
+    /// ```
+    /// use keylane_source::{Message, Offset, Output, QueueId};
+    ///
+    /// let order = Message::new(QueueId::new("orders", 0), Offset::ZERO).with_timestamp_ms(7);
+    /// let copy = Output::copy_of("archive", &order);
+    /// assert_eq!((copy.key(), copy.payload(), copy.timestamp_ms()), (None, None, Some(7)));
+    /// ```
+    pub fn copy_of(topic: impl AsRef<str>, message: &Message) -> Self {
+        let copy = Self {
+            key: message.key_bytes().cloned(),
+            payload: message.payload_bytes().cloned(),
+            timestamp_ms: message.timestamp_ms(),
+            ..Self::to(topic)
+        };
+        copy.with_headers(message.headers().clone())
+    }
+
+    /// Sets the partition. By default, the partition is derived from the key, and outputs without a
+    /// key keep the order of their input's partition.
     #[must_use]
     pub fn with_partition(mut self, partition: u32) -> Self {
         self.partition = Some(partition);
@@ -68,6 +97,14 @@ impl Output {
         self
     }
 
+    /// Sets the timestamp, in milliseconds since 1970 (UTC). By default, it is the time at which the
+    /// output is sent. RocketMQ always uses that time, because a batch has only one timestamp.
+    #[must_use]
+    pub fn with_timestamp_ms(mut self, timestamp_ms: i64) -> Self {
+        self.timestamp_ms = Some(timestamp_ms);
+        self
+    }
+
     /// The topic.
     #[inline]
     pub fn topic(&self) -> &str {
@@ -96,6 +133,12 @@ impl Output {
     #[inline]
     pub fn headers(&self) -> &Headers {
         &self.headers
+    }
+
+    /// Returns the timestamp, if one was set.
+    #[inline]
+    pub fn timestamp_ms(&self) -> Option<i64> {
+        self.timestamp_ms
     }
 
     /// Returns the total size of key, payload and headers in bytes.

@@ -1,4 +1,4 @@
-//! Stores a listener's outputs at least once, for a broker without transactions.
+//! Stores a listener's outputs at least once, without transactions.
 
 use std::sync::Arc;
 use std::time::Instant;
