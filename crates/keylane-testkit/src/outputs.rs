@@ -1,15 +1,19 @@
 //! Outputs in memory, to test a listener that returns them without a broker.
 
 use std::collections::HashMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use keylane_source::{
-    Commit, DefaultOrder, FetchLimits, Message, MessageTracer, Output, OutputBatch, OutputSink,
-    QueueId, QueueInfo, QueueLocks, SeekTo, Source, SourceError, SourceEvent, SourceInfo,
-    SourceStatus, SourceWaker, Traffic, Transactions, Unsent,
+    Commit, DefaultOrder, FetchLimits, Message, MessageParts, MessageTracer, Output, OutputBatch,
+    OutputSink, QueueId, QueueInfo, QueueLocks, SeekTo, Source, SourceError, SourceEvent,
+    SourceInfo, SourceStatus, SourceWaker, Traffic, Transactions, Unsent,
 };
 use parking_lot::Mutex;
+
+use crate::script::Script;
 
 /// The maximum size of an output in bytes, equal to a Kafka source's default.
 const OUTPUT_MAX: usize = 1_000_000;
@@ -25,6 +29,37 @@ struct Store {
     outage: Option<Outage>,
     batches: usize,
     wakers: Vec<SourceWaker>,
+    /// The scripts that get a topic's outputs as messages, each with its number of queues.
+    readers: Vec<(String, Script, u32)>,
+}
+
+impl Store {
+    /// Stores the outputs of messages in the queue `input`.
+    fn append(&mut self, input: QueueId, outputs: Vec<Output>) {
+        for output in outputs {
+            for (topic, script, queues) in &self.readers {
+                if topic == output.topic() {
+                    let queue = QueueId::new(topic, select(&output, input, *queues));
+                    script.produce_with(queue, |empty| as_message(&output, &empty));
+                }
+            }
+            self.outputs.push(output);
+        }
+    }
+}
+
+/// Returns the index of an output's queue. As with a broker, a key always gets the same one.
+fn select(output: &Output, input: QueueId, queues: u32) -> u32 {
+    let hash = |key| BuildHasherDefault::<DefaultHasher>::default().hash_one(key);
+    let spread = output.key().map_or(u64::from(input.index()), hash) % u64::from(queues);
+    output.partition().unwrap_or_else(|| u32::try_from(spread).expect("it is below `queues`"))
+}
+
+fn as_message(output: &Output, empty: &Message) -> Message {
+    let [key, payload] =
+        [output.key(), output.payload()].map(|part| part.map(Bytes::copy_from_slice));
+    let parts = MessageParts::new(key, payload, output.headers().clone(), output.timestamp_ms());
+    Message::from_parts(empty.queue(), empty.offset(), parts)
 }
 
 #[derive(Debug, Clone)]
@@ -39,14 +74,14 @@ impl MemoryOutputs {
         Self::default()
     }
 
-    /// Adds Kafka's outputs to a source, such as a [script](crate::script): they are stored exactly
-    /// once, when the commit that covers their message succeeds.
+    /// Adds outputs to a source, such as a [script](crate::script). As with Kafka's option
+    /// `exactly_once`, they are stored when the commit that covers their message succeeds.
     pub fn on<S: Source>(&self, source: S) -> impl Source + use<S> {
         self.wrap(source, true)
     }
 
-    /// Adds the outputs of RocketMQ and the embedded log to a source: they are stored at least
-    /// once, before their message is committed.
+    /// Adds outputs to a source. As with every broker by default, they are stored at least once,
+    /// before their message is committed.
     pub fn at_least_once_on<S: Source>(&self, source: S) -> impl Source + use<S> {
         self.wrap(source, false)
     }
@@ -55,6 +90,44 @@ impl MemoryOutputs {
         self.0.lock().wakers.push(source.waker());
         let stored = self.clone();
         Storing { source, stored, is_transactional, pending: HashMap::new(), batches: Vec::new() }
+    }
+
+    /// Feeds the outputs for `topic` to a script, so that one test covers two stages of a pipeline.
+    ///
+    /// It assigns the topic's first `queues` queues in that script. Each output that is stored from
+    /// now on becomes a message in the queue of its key, or in its explicit partition. Outputs
+    /// without a key keep the order of their input's queue.
+    ///
+    /// ```
+    /// use keylane::{Consumer, Message, Outcome, Output, QueueId, listen};
+    /// use keylane_testkit::outputs::MemoryOutputs;
+    /// use keylane_testkit::script::Script;
+    ///
+    /// let orders = Script::new();
+    /// orders.assign(QueueId::new("orders", 0));
+    /// orders.produce(QueueId::new("orders", 0), "ann", "5.00");
+    /// let invoices = Script::new();
+    /// let outputs = MemoryOutputs::new();
+    /// outputs.feed("invoices", 2, &invoices);
+    ///
+    /// for (script, next) in [(&orders, "invoices"), (&invoices, "receipts")] {
+    ///     let copy = move |input: &Message| Outcome::DoneWith(vec![Output::copy_of(next, input)]);
+    ///     let builder = Consumer::builder(outputs.at_least_once_on(script.source()));
+    ///     builder.stop_at_end(true).start(listen::handler(copy))?.wait()?;
+    /// }
+    /// assert_eq!(outputs.outputs()[1], Output::to("receipts").with_key("ann").with_payload("5.00"));
+    /// # Ok::<(), keylane::Error>(())
+    /// ```
+    ///
+    /// # Panics
+    ///
+    /// If `queues` is zero.
+    pub fn feed(&self, topic: &str, queues: u32, script: &Script) {
+        assert!(queues > 0, "the topic {topic} needs a queue");
+        for index in 0..queues {
+            script.assign(QueueId::new(topic, index));
+        }
+        self.0.lock().readers.push((topic.to_owned(), script.clone(), queues));
     }
 
     /// Returns the stored outputs, in the order in which they were stored.
@@ -113,7 +186,7 @@ impl<S> Storing<S> {
                 && let Some(outputs) = self.pending.remove(&(commit.queue, commit.tag.0))
                 && result.is_ok()
             {
-                store.outputs.extend(outputs);
+                store.append(commit.queue, outputs);
             }
         }
         let error = match &store.outage {
@@ -126,7 +199,7 @@ impl<S> Storing<S> {
             let result = if let Some(error) = &error {
                 Err(Unsent::all(batch, error.clone()))
             } else {
-                store.outputs.extend(batch.outputs);
+                store.append(queue, batch.outputs);
                 Ok(())
             };
             events.push(SourceEvent::outputs_sent(queue, result));

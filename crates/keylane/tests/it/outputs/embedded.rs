@@ -79,6 +79,44 @@ fn an_output_keeps_its_headers_and_its_explicit_queue() {
 }
 
 #[test]
+fn a_copy_keeps_an_absent_key_a_tombstone_and_the_timestamp() {
+    let folder = Folder::new(&[]);
+    let tombstone = Record::new().with_timestamp_ms(7);
+    folder.log.producer("in").unwrap().send(&tombstone).unwrap();
+    let copy = |message: &Message| Outcome::DoneWith(vec![Output::copy_of("out", message)]);
+    folder.builder().stop_at_end(true).start(listen::handler(copy)).unwrap().wait().unwrap();
+    let [stored] = &folder.read("out")[..] else { panic!("not one message") };
+    assert_eq!((stored.key(), stored.payload(), stored.timestamp_ms()), (None, None, Some(7)));
+}
+
+#[test]
+fn the_test_kit_feeds_outputs_to_a_running_second_stage_in_order() {
+    let topics = Topics::new(Script::new());
+    let second = Script::new();
+    topics.outputs.feed("out", 3, &second);
+    let seen = Log::default();
+    let messages = seen.clone();
+    let reader =
+        Consumer::builder(second.source()).start(listen::handler(move |input: &Message| {
+            messages.push(input.clone());
+            Outcome::Done
+        }));
+    topics.produce(&["ann", "bob", "cy", "di"].repeat(50));
+    let writer = topics.builder().start(listen::handler(copy));
+    eventually("the second stage has all outputs", || seen.all().len() == 200);
+    for consumer in [writer, reader] {
+        consumer.unwrap().stop(PATIENCE).unwrap();
+    }
+    let mut by_key = BTreeMap::<_, Vec<_>>::new();
+    for message in seen.all() {
+        let lane = (message.key().unwrap().to_vec(), message.queue());
+        by_key.entry(lane).or_default().push(number(&message));
+    }
+    let expected = (0..4).map(|first| (first..200).step_by(4).collect::<Vec<_>>());
+    assert!(by_key.into_values().eq(expected));
+}
+
+#[test]
 fn an_output_that_cannot_be_stored_fails_only_its_own_message() {
     let folder = Folder::new(&["ann", "no topic", "no queue", "too large", "ann"]);
     let listener = listen::handler(|message: &Message| {
