@@ -1,6 +1,6 @@
 //! `cargo xtask brokers`: starts and stops real brokers on this machine.
 
-use xtask::brokers::{Broker, KafkaCluster, Place, Running};
+use xtask::brokers::{Broker, KafkaCluster, Running};
 use xtask::outcome::{Ended, Failure, print, say};
 
 use crate::flags::{BrokersAction, BrokersFlags};
@@ -13,7 +13,7 @@ pub(crate) fn run(flags: &BrokersFlags) -> Ended {
     let all = || vec![Broker::Kafka, Broker::Rocketmq];
     let brokers = flags.broker.map_or_else(all, |broker| vec![broker]);
     brokers.into_iter().try_for_each(|broker| {
-        let place = Place::of_version(broker, flags.version.of(broker)?);
+        let place = flags.version.place(broker)?;
         let mut place = place.reached(flags.access());
         if let Some(folder) = &flags.folder {
             place.folder.clone_from(folder);

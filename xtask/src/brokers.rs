@@ -29,6 +29,28 @@ pub enum Broker {
     Rocketmq,
 }
 
+/// The tested versions of Kafka's broker.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
+pub enum KafkaVersion {
+    /// The newest release whose transactions are sound.
+    #[default]
+    #[value(name = "4.2.2")]
+    V4_2,
+    /// The newest release, which loses transaction markers at a restart (KAFKA-20734).
+    #[value(name = "4.4.0")]
+    V4_4,
+}
+
+impl KafkaVersion {
+    /// Returns the Maven version number.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::V4_2 => "4.2.2",
+            Self::V4_4 => "4.4.0",
+        }
+    }
+}
+
 /// The tested versions of RocketMQ's broker, one for each release line in use.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 pub enum RocketmqVersion {
@@ -118,6 +140,8 @@ pub struct Place {
     pub folder: PathBuf,
     /// The RocketMQ version to start. Ignored for Kafka.
     pub version: RocketmqVersion,
+    /// The Kafka version to start. Ignored for RocketMQ.
+    pub kafka_version: KafkaVersion,
     /// How clients reach a RocketMQ broker. Ignored for Kafka.
     pub access: Access,
     /// The retention of committed offsets on a new Kafka broker, in minutes.
@@ -137,7 +161,24 @@ impl Place {
             _ => format!("{}-{}", broker.name(), version.name()),
         };
         let folder = target_folder().join("brokers").join(name);
-        Self { broker, folder, version, access: Access::Plain, retention: kafka::RETENTION }
+        Self {
+            broker,
+            folder,
+            version,
+            kafka_version: KafkaVersion::default(),
+            access: Access::Plain,
+            retention: kafka::RETENTION,
+        }
+    }
+
+    /// Returns the default broker of this Kafka version. Its folder holds the jars that all brokers
+    /// of that version share.
+    pub fn of_kafka(kafka_version: KafkaVersion) -> Self {
+        let mut place = Self { kafka_version, ..Self::usual(Broker::Kafka) };
+        if kafka_version != KafkaVersion::default() {
+            place.folder.set_file_name(format!("kafka-{}", kafka_version.name()));
+        }
+        place
     }
 
     /// Returns the variant of this broker with this kind of access, in a sibling folder.
@@ -162,8 +203,8 @@ impl Place {
         }
         match self.broker {
             Broker::Kafka => {
-                let jars = Self::kafka_folder();
-                kafka::up(&self.folder, &jars, self.retention).map(of_kafka)
+                let jars = Self::of_kafka(self.kafka_version).folder;
+                kafka::up(&self.folder, &jars, self.kafka_version, self.retention).map(of_kafka)
             }
             Broker::Rocketmq => {
                 rocketmq::up(&self.folder, self.version, self.access).map(of_rocketmq)

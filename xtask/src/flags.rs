@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use xtask::brokers::{Access, Broker, RocketmqVersion};
+use xtask::brokers::{Access, Broker, Place};
 use xtask::outcome::{EXIT_STATUS, Ended, Failure};
 
 use crate::ci::Depth;
@@ -125,24 +125,26 @@ impl BrokersFlags {
     }
 }
 
-/// The `--version` option, which selects a RocketMQ version.
-#[derive(Debug, Clone, Copy, Args)]
+/// The `--version` option, which selects a broker's version.
+#[derive(Debug, Clone, Args)]
 pub(crate) struct VersionFlag {
-    /// RocketMQ's version [default: 5.3.3]
+    /// Kafka's version: 4.2.2 (the default) or 4.4.0; RocketMQ's: 4.9.7, 5.3.3 (the default) or 5.5.1
     #[arg(long = "version", value_name = "VERSION", requires = "broker")]
-    version: Option<RocketmqVersion>,
+    version: Option<String>,
 }
 
 impl VersionFlag {
-    /// Returns the selected or default version. Fails if `--version` was given for Kafka.
-    pub(crate) fn of(self, broker: Broker) -> Ended<RocketmqVersion> {
-        match (broker, self.version) {
-            (Broker::Kafka, Some(version)) => {
-                let text = format!("--version {}: only rocketmq has versions", version.name());
-                Err(Failure::usage(text))
+    /// Returns the default broker of the selected version.
+    pub(crate) fn place(&self, broker: Broker) -> Ended<Place> {
+        let Some(name) = &self.version else { return Ok(Place::usual(broker)) };
+        let place = match broker {
+            Broker::Kafka => ValueEnum::from_str(name, false).map(Place::of_kafka),
+            Broker::Rocketmq => {
+                ValueEnum::from_str(name, false).map(|version| Place::of_version(broker, version))
             }
-            (_, version) => Ok(version.unwrap_or_default()),
-        }
+        };
+        let unknown = format!("--version {name}: not a version of {}; see --help", broker.name());
+        place.map_err(|_| Failure::usage(unknown))
     }
 }
 

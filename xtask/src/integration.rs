@@ -19,7 +19,7 @@ use crate::flags::{CiFlags, VersionFlag};
 use crate::folders::target_folder;
 use crate::outcome::{EXIT_STATUS, Ended, say};
 use selection::{Selection, Suite};
-use xtask::brokers::{Access, Broker, Place, RocketmqVersion, Running};
+use xtask::brokers::{Access, Broker, KafkaVersion, Place, RocketmqVersion, Running};
 
 /// Runs the tests that need real brokers: starts them, tests, stops them
 #[derive(Debug, Args)]
@@ -35,7 +35,9 @@ pub(crate) struct IntegrationFlags {
 pub(crate) fn run(flags: &IntegrationFlags) -> Ended {
     let brokers = flags.broker.map_or_else(|| vec![Broker::Kafka, Broker::Rocketmq], |b| vec![b]);
     let stages_of = |broker| {
-        Ok(match (broker, flags.version.of(broker)?) {
+        let place = flags.version.place(broker)?;
+        Ok(match (broker, place.version) {
+            (Broker::Kafka, _) if place.kafka_version == KafkaVersion::V4_4 => "kafka-4.4",
             (Broker::Kafka, _) => "kafka",
             (_, RocketmqVersion::Before5) => "rocketmq-4.9",
             (_, RocketmqVersion::Latest) => "rocketmq-5.3,rocketmq-mock",

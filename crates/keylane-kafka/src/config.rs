@@ -11,8 +11,8 @@ use rdkafka::ClientConfig;
 use crate::properties::{Properties, check_no_nul};
 use crate::source::check_poll_interval;
 use crate::token::Tokens;
-use crate::transactions::TransactionalId;
 use crate::{ClientProperties, Error, KafkaSource, TokenResult, connections, event_hubs};
+pub(crate) use outputs::OutputSettings;
 use outputs::Outputs;
 pub(crate) use prefetch::Prefetch;
 
@@ -335,7 +335,7 @@ impl KafkaSourceBuilder {
     pub(crate) fn outside_group(&self, partitions: Vec<(String, u32)>) -> Self {
         let topics = vec![Topics::Assign(partitions)];
         let mut builder = Self { topics, uses_group: false, ..self.clone() };
-        builder.take_producer();
+        drop(builder.take_outputs());
         builder.set("allow.auto.create.topics", "false")
     }
 
@@ -346,12 +346,11 @@ impl KafkaSourceBuilder {
     /// Fails if a property or argument is invalid. The error names it and the allowed values, and
     /// never shows a value that may be secret.
     pub fn build(mut self) -> Result<KafkaSource, Error> {
-        let producer = self.take_producer();
+        let outputs = self.take_outputs();
         let mut options = self.options()?;
         options.properties = self.properties.for_client(&self.servers)?;
         let tokens = options.properties.tokens();
-        let outputs =
-            producer.map(|(producer, name)| (producer, TransactionalId::new(name, &options)));
+        let outputs = outputs(&options);
         let opened = KafkaSource::open(&self.client_config(), options, tokens, outputs);
         opened.map_err(|error| self.properties.name_files(error))
     }

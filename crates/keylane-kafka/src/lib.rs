@@ -71,6 +71,7 @@ pub mod inspect;
 mod login;
 #[expect(unsafe_code, reason = "the batched read, forwarded queues and commit results need it")]
 mod native;
+mod outputs;
 mod producer;
 mod properties;
 mod signal;

@@ -48,6 +48,7 @@ mod list;
 mod lookup;
 #[cfg(any(feature = "tls", target_os = "linux"))]
 mod openssl;
+mod partitioner;
 mod poller;
 mod produce;
 mod routes;
@@ -66,6 +67,7 @@ pub(crate) use list::{list_at, list_committing};
 use list::{list_of, partition_of, set_leader_epochs};
 use lookup::Lookups;
 pub(crate) use lookup::{Reply, locate, watermarks};
+pub(crate) use partitioner::Partitioner;
 pub(crate) use poller::PolledProducer;
 pub(crate) use produce::{Opaque, enqueue};
 pub(crate) use routes::Routes;

@@ -14,7 +14,7 @@ use crate::acl;
 use crate::config::is_topic_name;
 use crate::native::Code;
 use crate::properties::{Properties, check_no_nul};
-use crate::transactions::{Failure, Flaw, Step};
+use crate::transactions::{Failure, Step};
 
 mod builder;
 mod bulk;
@@ -28,7 +28,7 @@ mod sibling;
 pub use builder::KafkaProducerBuilder;
 pub(crate) use builder::{BULK_LINGER, OWNED};
 pub use bulk::Bulk;
-use client::{Delivery, ErasedProducer, FirstFailure, Undelivered};
+use client::{Delivery, ErasedProducer, FirstFailure, Observers, Undelivered, record_failure};
 use receipt::Receipt;
 pub use record::Record;
 use record::raw_record;
@@ -182,20 +182,33 @@ impl KafkaProducer {
         receipt
     }
 
-    /// Enqueues the outputs of a transaction, blocking for up to 30 s while the producer's queue is
-    /// full. [`take_failure`](Self::take_failure) reports a failed delivery.
-    pub(crate) fn send_in_transaction(&self, outputs: &[Output]) -> Result<(), Code> {
-        let Err((index, code)) = self.client().enqueue(outputs, ROOM_TIMEOUT) else {
+    /// Enqueues outputs, blocking for up to 30 s while the producer's queue is full. Their delivery
+    /// reports are numbered from `first_number`, and [`take_failure`](Self::take_failure) returns a
+    /// failed one.
+    pub(crate) fn send_outputs(&self, outputs: &[Output], first_number: usize) -> Result<(), Code> {
+        let Err((index, code)) = self.client().enqueue(outputs, first_number, ROOM_TIMEOUT) else {
             return Ok(());
         };
         // librdkafka has its own size limit, which also counts the framing of each header.
-        if let Some(flaw) = Flaw::of(code) {
-            let topic = outputs[index].topic();
-            let text = format!("send to {topic}: {code}");
-            let flaw = Some((topic.to_owned(), flaw));
-            self.shared.first_failure.lock().get_or_insert(Undelivered { text, flaw });
-        }
+        let text = format!("send to {}: {code}", outputs[index].topic());
+        record_failure(&self.shared.first_failure, text, first_number + index, Some(code));
         Err(code)
+    }
+
+    /// Fails every message that has no result yet, without waiting. The broker may still store
+    /// those that it has received.
+    pub(crate) fn purge(&self) {
+        self.client().purge();
+    }
+
+    /// Waits until the lines that librdkafka has logged so far are handled. No message may be in
+    /// flight.
+    pub(crate) fn await_log(&self, timeout: Duration) {
+        let deadline = Instant::now() + timeout;
+        // librdkafka's count includes the events that wait for a poll.
+        while self.client().in_flight_count() > 0 && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(1));
+        }
     }
 
     /// Enqueues a message, blocking for up to 30 s while the producer's queue is full. The callback
@@ -294,7 +307,9 @@ impl KafkaProducer {
             return; // Another thread has replaced it.
         }
         let config = builder.plain_config();
-        match config.and_then(|config| builder.start_client(&config, first_failure, None)) {
+        match config
+            .and_then(|config| builder.start_client(&config, first_failure, Observers::default()))
+        {
             Ok(next) => *client = next,
             Err(error) => log::warn!("replace the Kafka producer after a fatal error: {error}"),
         }
@@ -309,7 +324,16 @@ impl KafkaProducer {
         self.shared.first_failure.lock().is_some()
     }
 
-    /// Returns the first delivery failure of a transaction's message since the last call.
+    /// Returns whether a topic has refused a batch of outputs for its content.
+    pub(crate) fn has_refusal(&self) -> bool {
+        self.shared.first_failure.lock().as_ref().is_some_and(|first| !first.refused.is_empty())
+    }
+
+    pub(crate) fn has_fatal_error(&self) -> bool {
+        self.client().has_fatal_error()
+    }
+
+    /// Returns the first delivery failure of an output since the last call.
     pub(crate) fn take_failure(&self) -> Option<Undelivered> {
         self.shared.first_failure.lock().take()
     }

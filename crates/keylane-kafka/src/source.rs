@@ -24,12 +24,12 @@ use keylane_source::{
 use rdkafka::ClientConfig;
 
 use crate::Error;
-use crate::config::{KafkaSourceBuilder, Options, Topics};
+use crate::config::{KafkaSourceBuilder, Options, OutputSettings, Topics};
 use crate::native::Client;
-use crate::producer::KafkaProducerBuilder;
+use crate::outputs::Sink;
 use crate::signal::Signal;
 use crate::token::Tokens;
-use crate::transactions::{self, TransactionalId};
+use crate::transactions;
 
 mod close;
 mod cluster;
@@ -76,6 +76,8 @@ pub struct KafkaSource {
     signal: Arc<Signal>,
     queues: Queues,
     committer: Committer,
+    /// `None` if outputs are stored in the committer's transactions.
+    sink: Option<Sink>,
     offsets: Offsets,
     requests: Requests,
     cluster: Cluster,
@@ -97,22 +99,24 @@ impl KafkaSource {
         config: &ClientConfig,
         options: Options,
         tokens: Option<Tokens>,
-        outputs: Option<(KafkaProducerBuilder, TransactionalId)>,
+        outputs: OutputSettings,
     ) -> Result<Self, Error> {
         let signal = Arc::new(Signal::new(options.prefetch.full_response()));
         let mut clients = Clients::new(config, tokens, Arc::clone(&signal));
         let now = Instant::now();
         let (client, reader) = clients.create(&options)?;
-        let needs_stable = outputs.is_some() && !options.read_committed;
+        let needs_stable = outputs.exactly_once.is_some() && !options.read_committed;
         let stable =
             needs_stable.then(|| clients.create_with([("isolation.level", "read_committed")]));
         let stable = stable.transpose()?;
-        let outgoing = match outputs {
-            None => None,
-            Some((producer, id)) => {
+        let producer = outputs.producer;
+        let (outgoing, sink) = match outputs.exactly_once {
+            None => (None, Some(Sink::new(producer, options.session, Arc::clone(&signal))?)),
+            Some(settings) => {
                 let output_max = producer.output_max()?;
-                let thread = transactions::Transactions::start(producer, id, Arc::clone(&signal))?;
-                Some(Outgoing::new(thread, output_max))
+                let thread =
+                    transactions::Transactions::start(producer, settings, Arc::clone(&signal))?;
+                (Some(Outgoing::new(thread, output_max)), None)
             }
         };
         clients.set_stable(stable);
@@ -120,6 +124,7 @@ impl KafkaSource {
             group: Group::new(&options, now),
             fetcher: Fetcher::new(&client, reader, &options),
             committer: Committer::new(&options, outgoing),
+            sink,
             cluster: Cluster::new(&options),
             options,
             client,
@@ -297,7 +302,7 @@ impl Source for KafkaSource {
     }
 
     fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
-        None
+        Some(self.sink.as_mut()?)
     }
 
     fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {

@@ -6,8 +6,7 @@
 //! | a step's error | handling |
 //! | --- | --- |
 //! | is retriable | the step is retried |
-//! | requires an abort | the transaction is aborted, its commits fail, and the producer is replaced
-//! |
+//! | requires an abort | the transaction and its commits fail, and the producer is replaced |
 //! | is fatal | the producer is replaced, which also ends its transaction |
 //!
 //! If the commit step itself fails, the outcome is unknown. The source then looks up the group's
@@ -28,23 +27,22 @@ use rdkafka::types::RDKafkaRespErr;
 
 use crate::Error;
 use crate::native::{Code, Group};
+use crate::outputs::rejections::Rejections;
 use crate::producer::KafkaProducerBuilder;
 use crate::signal::Signal;
 
 mod activity;
-mod destinations;
 mod id;
 mod offsets;
 mod refusals;
-mod rejections;
+mod release;
 mod size;
 mod writer;
 
 pub(crate) use activity::{Activity, DEBUG_CONTEXTS};
 pub(crate) use id::TransactionalId;
 use refusals::Refusals;
-pub(crate) use rejections::Flaw;
-use rejections::Rejections;
+pub(crate) use release::UNSOUND;
 use writer::Writer;
 
 /// The timeout of one step, after which it is retried.
@@ -156,6 +154,14 @@ pub(crate) enum Stored {
     Unknown,
 }
 
+/// The settings for outputs that are stored exactly once.
+#[derive(Debug)]
+pub(crate) struct ExactlyOnce {
+    pub(crate) id: TransactionalId,
+    /// Whether the user has declared that the brokers have the fix for [KAFKA-20734](release).
+    pub(crate) has_fixed_brokers: bool,
+}
+
 /// The source's handle to the transaction thread.
 pub(crate) struct Transactions {
     shared: Arc<Shared>,
@@ -171,12 +177,17 @@ struct Shared {
     rejections: Arc<Rejections>,
     refusals: Mutex<Refusals>,
     is_closed: AtomicBool,
+    has_fixed_brokers: bool,
+    /// Whether the first producer has found an unsound broker, and the source has not reported it.
+    is_refused: AtomicBool,
 }
 
 impl Shared {
-    fn new(id: TransactionalId) -> Self {
+    fn new(ExactlyOnce { id, has_fixed_brokers }: ExactlyOnce) -> Self {
         Self {
             id,
+            has_fixed_brokers,
+            is_refused: AtomicBool::new(false),
             activity: Arc::default(),
             bytes_max: AtomicUsize::new(size::INITIAL),
             rejections: Arc::default(),
@@ -184,16 +195,20 @@ impl Shared {
             is_closed: AtomicBool::new(false),
         }
     }
+
+    fn has_unsound_broker(&self) -> bool {
+        !self.has_fixed_brokers && self.activity.release().may_omit_markers()
+    }
 }
 
 impl Transactions {
     /// Starts the thread. `signal` is raised after each result.
     pub(crate) fn start(
         producer: KafkaProducerBuilder,
-        id: TransactionalId,
+        settings: ExactlyOnce,
         signal: Arc<Signal>,
     ) -> Result<Self, Error> {
-        let shared = Arc::new(Shared::new(id));
+        let shared = Arc::new(Shared::new(settings));
         let writer = Writer::new(producer, Arc::clone(&shared))?;
         let (jobs, job_receiver) = channel();
         let (result_sender, results) = channel();
@@ -238,6 +253,16 @@ impl Transactions {
     /// Returns why the broker keeps refusing to initialize a producer, if it does.
     pub(crate) fn refusal(&self) -> Option<String> {
         self.shared.refusals.lock().describe(&self.shared.id)
+    }
+
+    /// Returns, once, whether the thread has refused to start because of [`UNSOUND`].
+    pub(crate) fn take_refused(&self) -> bool {
+        self.shared.is_refused.swap(false, Ordering::Relaxed)
+    }
+
+    /// Returns whether [`UNSOUND`] applies to the current transaction coordinator.
+    pub(crate) fn has_unsound_broker(&self) -> bool {
+        self.shared.has_unsound_broker()
     }
 
     /// Describes a job that is overdue: its current step, and the probable cause.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! export BILLING_TOPIC=orders BILLING_GROUP=billing BILLING_KAFKA__SERVERS=localhost:9092
-//! export BILLING_KAFKA__ENABLE_OUTPUTS=true
+//! export BILLING_KAFKA__EXACTLY_ONCE=true
 //! RUST_LOG=info cargo run --example invoices --features kafka
 //! ```
 

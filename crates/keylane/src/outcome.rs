@@ -28,8 +28,8 @@ pub enum Outcome {
     /// The message is finished and has produced these *outputs*, which the source stores in order
     /// per key. No commit covers the message without them.
     ///
-    /// RocketMQ and the embedded log store each output at least once. Kafka stores it exactly once,
-    /// and needs `enable_outputs`. With a source that stores none, the consumer stops.
+    /// Each output is stored at least once, or with Kafka's option `exactly_once` only once. If a
+    /// source of your own stores no outputs, the consumer stops.
     DoneWith(Vec<Output>),
     /// The attempt failed. The message is redelivered after the delay of the failure policy, and
     /// later messages of its key wait.

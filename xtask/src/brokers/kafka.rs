@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use super::jvm::{Server, check_java, create_folder, read, run, write};
 use super::ports::free_ports;
-use super::{maven, remove};
+use super::{KafkaVersion, maven, remove};
 
 pub(super) mod cluster;
 
@@ -106,13 +106,18 @@ pub(super) const RETENTION: u32 = 7 * 24 * 60;
 /// # Errors
 ///
 /// Returns a message that names the missing tool (Java or Maven), or the failure and its log file.
-pub(super) fn up(dir: &Path, jars: &Path, retention: u32) -> Result<Running, String> {
+pub(super) fn up(
+    dir: &Path,
+    jars: &Path,
+    version: KafkaVersion,
+    retention: u32,
+) -> Result<Running, String> {
     if let Some(running) = status(dir)? {
         return Ok(running);
     }
     let (folder, jars) = (Folder(create_folder(dir)?), Jars(create_folder(jars)?));
     check_java()?;
-    jars.fetch()?;
+    jars.fetch(version)?;
     folder.configure(&jars, retention)?;
     folder.start(&jars)
 }
@@ -157,8 +162,8 @@ pub(super) fn data(dir: &Path) -> PathBuf {
 struct Jars(PathBuf);
 
 impl Jars {
-    fn fetch(&self) -> Result<(), String> {
-        if maven::fetch(&self.0, POM, "Kafka's")? {
+    fn fetch(&self, version: KafkaVersion) -> Result<(), String> {
+        if maven::fetch(&self.0, &POM.replace("KAFKA_VERSION", version.name()), "Kafka's")? {
             let _ = fs::remove_file(self.classes());
         }
         Ok(())

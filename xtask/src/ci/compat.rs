@@ -16,7 +16,11 @@ use crate::outcome::{Ended, Failure};
 use crate::releases::{self, LATEST};
 
 /// The blocks of the latest release's manual that no longer compile.
-const EXCEPTIONS: &[Exception] = &[];
+const EXCEPTIONS: &[Exception] = &[Exception {
+    page: "docs/kafka/outputs.md",
+    code: "enable_outputs",
+    step: "`enable_outputs`",
+}];
 
 /// Selects the blocks of a page that an upgrade step breaks. They must fail to compile.
 #[derive(Debug, Clone, Copy)]

@@ -21,7 +21,7 @@ const SIMULATOR: Stages = Only("sim,flow,saturation,planted,loom,instructions,fr
 /// in the defaults of the service and the forwarder.
 const ABOVE_ADAPTORS: Stages = AllBut(
     "loom,instructions,memcheck,-faults,-secure,chaos,kafka-tls,kafka-acls,kafka-expiry,\
-     kafka-restarts,kafka-kfake,kafka-slow,kafka-recovery",
+     kafka-restarts,kafka-4.4,kafka-kfake,kafka-slow,kafka-recovery",
 );
 
 /// Maps path prefixes to the stages that they affect. The first match applies.

@@ -118,6 +118,7 @@ const STAGES: &[Stage] = &[
     background(Release, "docs", "documentation, warnings denied", code::docs),
     stage(Release, "memcheck", "memory shared with C code", memcheck::run),
     stage(Release, "kafka-restarts", "the broker is killed", kafka::restarts),
+    stage(Release, "kafka-4.4", "outputs on the newest release", kafka::newest),
     stage(Release, "kafka-upgrade", "from the latest release, and back", kafka::upgrade),
     stage(Release, "rocketmq-5.3-upgrade", "the same, with a state topic", rocketmq::upgrade),
     stage(Release, "pipeline-effects", "each message once in PostgreSQL", pipelines::effects),

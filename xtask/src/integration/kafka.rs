@@ -14,7 +14,7 @@ use super::{must_pass_at, tests, variable};
 use crate::ci::shell::copy_this_program;
 use crate::ci::{Depth, examples, nextest};
 use crate::outcome::{Ended, Failure};
-use xtask::brokers::{Place, Running};
+use xtask::brokers::{KafkaVersion, Place, Running};
 
 /// How many times the deep run kills a member that produces outputs. `BROKER_KILLS` is the same
 /// count for the broker. `cargo xtask search` uses 200 for both.
@@ -34,7 +34,13 @@ const SHARED: Selection = &[
     "restart::",
     "--skip",
     "expiry::",
+    "--skip",
+    "outputs::releases::",
 ];
+/// The test that upgrades its broker to 4.4.0, and those that then run on it.
+const RELEASES: Selection = &["outputs::releases::"];
+const AT_LEAST_ONCE: Selection = &["at_least_once", "--skip", "restart::"];
+const KILLS_AT_LEAST_ONCE: Selection = &["restart::at_least_once"];
 const SECURE: Selection = &["tls::", "login::"];
 const ACLS: Selection = &["acls::"];
 const EXPIRY: Selection = &["expiry::"];
@@ -53,12 +59,13 @@ const SLOW_REQUESTS: Selection = &["slow_requests"];
 const RECOVERY: Selection = &["recovery::", "chaos::takeover::", "--skip", "coordinator_move"];
 const CHAOS: Selection = &["chaos::", "coordinator_move", "--skip", "chaos::takeover::"];
 
+const RESTART: &str = "KEYLANE_KAFKA_RESTART";
 const VARIABLE: &str = "KEYLANE_KAFKA";
 pub(super) const SUITES: &[Suite] = &[
     Suite {
         binary: "keylane-kafka::it",
         variable: VARIABLE,
-        selections: &[SHARED, SECURE, ACLS, EXPIRY, KILLS],
+        selections: &[SHARED, SECURE, ACLS, EXPIRY, KILLS, RELEASES],
     },
     Suite {
         binary: "keylane-kafka::faults",
@@ -132,13 +139,33 @@ fn tls_features() -> &'static str {
     }
 }
 
-/// Runs the tests that kill the broker, one at a time.
+/// Upgrades the broker to 4.4.0 under a member with transactions, and then tests the outputs that
+/// need none.
+fn test_4_4(running: &Running, place: &Place, depth: Depth) -> Ended {
+    let upgraded = Place { kafka_version: KafkaVersion::V4_4, ..place.clone() };
+    test_restarts(running, &upgraded, ("KEYLANE_KAFKA_UPGRADE", RELEASES), depth)?;
+    let mut outputs = tests("keylane-kafka", running)?;
+    outputs.args(AT_LEAST_ONCE).env(nextest::THREADS, "4");
+    pass_kills(outputs, depth, MEMBER_KILLS)?;
+    test_restarts(running, &upgraded, (RESTART, KILLS_AT_LEAST_ONCE), depth)
+}
+
 fn test_kills(running: &Running, place: &Place, depth: Depth) -> Ended {
+    test_restarts(running, place, (RESTART, KILLS), depth)
+}
+
+/// Runs tests one at a time, with a variable whose command kills the broker and starts `place`.
+fn test_restarts(
+    running: &Running,
+    place: &Place,
+    (variable, selection): (&str, Selection),
+    depth: Depth,
+) -> Ended {
     let mut tests = tests("keylane-kafka", running)?;
-    tests.args(KILLS).env(nextest::THREADS, "1");
+    tests.args(selection).env(nextest::THREADS, "1");
     let program = place.folder.join("xtask");
     copy_this_program(&program)?;
-    tests.env("KEYLANE_KAFKA_RESTART", restart_command(&program, place));
+    tests.env(variable, restart_command(&program, place));
     // The restarted brokers inherit this option. They run too briefly for the optimizing JIT
     // compiler to pay off.
     tests.env("JAVA_TOOL_OPTIONS", "-XX:TieredStopAtLevel=1");
@@ -161,7 +188,10 @@ fn pass_kills(mut tests: Command, depth: Depth, deep_kills: &str) -> Ended {
 fn restart_command(program: &Path, place: &Place) -> String {
     let quoted = |path: &Path| format!("'{}'", path.display().to_string().replace('\'', r"'\''"));
     let (program, folder) = (quoted(program), quoted(&place.folder));
-    format!("{program} brokers restart {} --folder {folder}", place.broker.name())
+    format!(
+        "{program} brokers restart kafka --version {} --folder {folder}",
+        place.kafka_version.name()
+    )
 }
 
 #[cfg(test)]
@@ -178,8 +208,10 @@ mod tests {
         let place = Place { folder: folder.path().to_owned(), ..Place::usual(Broker::Kafka) };
         let command = restart_command(&program, &place);
         let quoted = format!("'{}/it'\\''s'", folder.path().display());
-        let expected =
-            format!("{quoted} brokers restart kafka --folder '{}'", folder.path().display());
+        let expected = format!(
+            "{quoted} brokers restart kafka --version 4.2.2 --folder '{}'",
+            folder.path().display()
+        );
         assert_eq!(command, expected);
         // In this test the copied program is the test binary, so `--list` prints its tests.
         let listed = Command::new("sh").args(["-c", &format!("{quoted} --list")]).output().unwrap();

@@ -129,7 +129,7 @@ fn kafka_gets_outputs_and_a_compressed_dead_letter_from_the_settings() {
     }
     let all = [
         ("kafka.servers", &*servers),
-        ("kafka.enable_outputs", "true"),
+        ("kafka.exactly_once", "true"),
         ("kafka.properties.compression.type", "zstd"),
         ("dead_letter_topic", &dead),
         ("stop_at_end", "true"),

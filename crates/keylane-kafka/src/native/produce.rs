@@ -24,28 +24,48 @@ use super::topics::TopicHandle;
 const RUN_MAX: usize = 256;
 /// Lets the key select the partition.
 const ANY_PARTITION: i32 = -1;
+/// Lets librdkafka set the timestamp.
+const NOW: i64 = 0;
 /// How long to wait before a full queue is tried again.
 const PAUSE: Duration = Duration::from_millis(1);
 
-/// A value that librdkafka carries from a send to its delivery report. `None` is a null pointer.
-pub(crate) struct Opaque<T>(pub(crate) Option<Box<T>>);
+/// A value that librdkafka carries from a send to its delivery report.
+pub(crate) enum Opaque<T> {
+    /// An output's number, below half of `usize::MAX`. It is stored in the pointer, with the lowest
+    /// bit set.
+    Number(usize),
+    Boxed(Box<T>),
+}
+
+fn number_as_pointer(number: usize) -> *mut c_void {
+    ptr::without_provenance_mut(number << 1 | 1)
+}
 
 impl<T: Send + Sync> IntoOpaque for Opaque<T> {
     fn into_ptr(self) -> *mut c_void {
-        self.0.map_or(ptr::null_mut(), |value| Box::into_raw(value).cast())
+        const { assert!(align_of::<T>() > 1, "the lowest bit must be free") };
+        match self {
+            Self::Number(number) => number_as_pointer(number),
+            Self::Boxed(value) => Box::into_raw(value).cast(),
+        }
     }
 
     unsafe fn from_ptr(pointer: *mut c_void) -> Self {
-        // SAFETY: a pointer that is not null comes from `into_ptr`, and is converted back once.
-        Self((!pointer.is_null()).then(|| unsafe { Box::from_raw(pointer.cast()) }))
+        if pointer.addr() & 1 == 1 {
+            return Self::Number(pointer.addr() >> 1);
+        }
+        // SAFETY: an even address comes from `into_ptr`, and is converted back once.
+        Self::Boxed(unsafe { Box::from_raw(pointer.cast()) })
     }
 }
 
-/// Enqueues copies of the outputs, in order and with an empty [`Opaque`]. While the producer's queue
-/// is full, each waits for up to `timeout`. The error has the index of the first that was refused.
+/// Enqueues copies of the outputs, in order and [numbered](Opaque::Number) from `first_number`.
+/// While the producer's queue is full, each waits for up to `timeout`. The error has the index of
+/// the first that was refused.
 pub(crate) fn enqueue<T: Send + Sync, C: ProducerContext<DeliveryOpaque = Opaque<T>>>(
     producer: &BaseProducer<C>,
     outputs: &[Output],
+    first_number: usize,
     timeout: Duration,
 ) -> Result<(), (usize, Code)> {
     let client = producer.client().native_ptr();
@@ -62,10 +82,12 @@ pub(crate) fn enqueue<T: Send + Sync, C: ProducerContext<DeliveryOpaque = Opaque
         };
         let joins_run = |output: &&Output| is_plain(output) && output.topic() == first.topic();
         messages.clear();
-        messages.extend(outputs[next..].iter().take(RUN_MAX).take_while(joins_run).map(message));
+        let run = outputs[next..].iter().take(RUN_MAX).take_while(joins_run);
+        let number = first_number + next;
+        messages.extend(run.zip(number..).map(|(output, number)| message(output, number)));
         let sent = match messages.is_empty() {
             // SAFETY: the client is alive, and the topic is one of its own.
-            true => unsafe { send_one(client, topic, first) },
+            true => unsafe { send_one(client, topic, first, number) },
             // SAFETY: the client is alive, and the messages point into `outputs`.
             false => unsafe { send_run(topic, &mut messages) },
         };
@@ -91,10 +113,11 @@ pub(crate) fn enqueue<T: Send + Sync, C: ProducerContext<DeliveryOpaque = Opaque
 /// The number of enqueued messages. An error also has the code of the next one.
 type Sent = Result<usize, (usize, Code)>;
 
-/// Whether librdkafka's batched call can send the output. That call has no headers, and it adds a
-/// named partition to the transaction even before the topic's metadata is known.
+/// Whether librdkafka's batched call can send the output. That call has no headers and no
+/// timestamp, and it adds a named partition to the transaction even before the topic's metadata is
+/// known.
 fn is_plain(output: &Output) -> bool {
-    output.partition().is_none() && output.headers().is_empty()
+    output.partition().is_none() && output.headers().is_empty() && output.timestamp_ms().is_none()
 }
 
 fn open<C: ProducerContext>(producer: &BaseProducer<C>, name: &str) -> Result<TopicHandle, Code> {
@@ -110,7 +133,7 @@ fn raw_parts(bytes: Option<&[u8]>) -> (*mut c_void, usize) {
     bytes.map_or((ptr::null_mut(), 0), |bytes| (bytes.as_ptr().cast_mut().cast(), bytes.len()))
 }
 
-fn message(output: &Output) -> sys::rd_kafka_message_t {
+fn message(output: &Output, number: usize) -> sys::rd_kafka_message_t {
     let (key, key_len) = raw_parts(output.key());
     let (payload, len) = raw_parts(output.payload());
     sys::rd_kafka_message_t {
@@ -122,7 +145,7 @@ fn message(output: &Output) -> sys::rd_kafka_message_t {
         key,
         key_len,
         offset: 0,
-        _private: ptr::null_mut(),
+        _private: number_as_pointer(number),
     }
 }
 
@@ -149,7 +172,12 @@ unsafe fn send_run(topic: &TopicHandle, messages: &mut [sys::rd_kafka_message_t]
 /// # Safety
 ///
 /// The client must be alive, and own the topic.
-unsafe fn send_one(client: *mut sys::rd_kafka_t, topic: &TopicHandle, output: &Output) -> Sent {
+unsafe fn send_one(
+    client: *mut sys::rd_kafka_t,
+    topic: &TopicHandle,
+    output: &Output,
+    number: usize,
+) -> Sent {
     let (key, key_len) = raw_parts(output.key());
     let (payload, len) = raw_parts(output.payload());
     let partition = output.partition().map(|index| i32::try_from(index).unwrap_or(i32::MAX));
@@ -173,6 +201,10 @@ unsafe fn send_one(client: *mut sys::rd_kafka_t, topic: &TopicHandle, output: &O
             len,
             Field::RD_KAFKA_VTYPE_HEADERS,
             headers,
+            Field::RD_KAFKA_VTYPE_TIMESTAMP,
+            output.timestamp_ms().unwrap_or(NOW),
+            Field::RD_KAFKA_VTYPE_OPAQUE,
+            number_as_pointer(number),
             Field::RD_KAFKA_VTYPE_END,
         )
     };

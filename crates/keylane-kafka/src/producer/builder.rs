@@ -7,9 +7,11 @@ use parking_lot::RwLock;
 use rdkafka::ClientConfig;
 use rdkafka::config::RDKafkaLogLevel;
 
-use super::client::{Deliveries, ErasedProducer, FirstFailure, start};
+use super::client::{Deliveries, ErasedProducer, FirstFailure, Observers, start};
 use super::{KafkaProducer, Shared, Sibling, idempotence};
 use crate::config::check_servers;
+use crate::native::Partitioner;
+use crate::outputs::tally::Tally;
 use crate::properties::{ClientProperties, Properties, check_no_nul, config_error};
 use crate::token::{TokenResult, Tokens};
 use crate::transactions::{Activity, DEBUG_CONTEXTS};
@@ -42,12 +44,14 @@ const DEFAULTS: &[(&str, &str)] = &[
 /// The linger for a stream of messages that nobody waits for singly. It is librdkafka's default.
 pub(crate) const BULK_LINGER: (&str, &str) = ("linger.ms", "5");
 
+/// For outputs, a message that a topic with default settings would refuse is rejected locally.
+const OUTPUT_BYTES_MAX: (&str, &str) = ("message.max.bytes", "1000000");
+
 /// Additional defaults for a transactional producer.
 const TRANSACTIONAL: &[(&str, &str)] = &[
     // Readers wait this long for the transaction of a crashed process.
     ("transaction.timeout.ms", "10000"),
-    // A message that a topic with default settings would refuse is rejected locally.
-    ("message.max.bytes", "1000000"),
+    OUTPUT_BYTES_MAX,
     // A transaction that closely follows another is refused until the coordinator has finished that
     // one, which takes milliseconds. The backoff doubles with each retry.
     ("retry.backoff.ms", "10"),
@@ -120,10 +124,25 @@ impl KafkaProducerBuilder {
             .set_default(idempotence::IN_FLIGHT, "1")
     }
 
+    pub(crate) fn partitioner(&self) -> Partitioner {
+        Partitioner::named(self.properties.find("partitioner").map_or("", |(_, name)| name))
+    }
+
+    pub(crate) fn compresses(&self) -> bool {
+        let codec = self.properties.find("compression.type");
+        codec.is_some_and(|(_, codec)| !codec.eq_ignore_ascii_case("none"))
+    }
+
+    pub(crate) fn batch_bytes(&self) -> usize {
+        self.properties
+            .get("batch.size")
+            .and_then(|bytes| bytes.parse().ok())
+            .unwrap_or(BATCH_BYTES)
+    }
+
     /// Lowers `batch.size` to a quarter, and returns the new value.
     pub(crate) fn shrink_batches(&mut self) -> usize {
-        let set = self.properties.get("batch.size").and_then(|bytes| bytes.parse().ok());
-        let bytes = set.unwrap_or(BATCH_BYTES).min(BATCH_BYTES).div_ceil(4);
+        let bytes = self.batch_bytes().min(BATCH_BYTES).div_ceil(4);
         self.properties.set("batch.size".to_owned(), bytes.to_string());
         bytes
     }
@@ -153,7 +172,7 @@ impl KafkaProducerBuilder {
     /// Fails if a property is invalid. The error names it and the allowed values, and never shows a
     /// value that may be secret.
     pub fn build(self) -> Result<KafkaProducer, Error> {
-        self.start(&self.plain_config()?, None)
+        self.start(&self.plain_config()?, Observers::default())
     }
 
     /// Configures the producer for `send_all`. librdkafka has no timeout per message.
@@ -161,7 +180,7 @@ impl KafkaProducerBuilder {
         self.with_default_timeout(BULK_TIMEOUT).set_default(BULK_LINGER.0, BULK_LINGER.1)
     }
 
-    fn with_default_timeout(self, timeout: Duration) -> Self {
+    pub(crate) fn with_default_timeout(self, timeout: Duration) -> Self {
         let timeout_ms = (timeout + self.linger()).as_millis().to_string();
         self.set_default("message.timeout.ms", &timeout_ms)
     }
@@ -182,13 +201,9 @@ impl KafkaProducerBuilder {
         Duration::try_from_secs_f32(seconds).unwrap_or_default()
     }
 
-    fn start(
-        &self,
-        config: &ClientConfig,
-        activity: Option<Arc<Activity>>,
-    ) -> Result<KafkaProducer, Error> {
+    fn start(&self, config: &ClientConfig, observers: Observers) -> Result<KafkaProducer, Error> {
         let first_failure = Arc::default();
-        let client = RwLock::new(self.start_client(config, &first_failure, activity)?);
+        let client = RwLock::new(self.start_client(config, &first_failure, observers)?);
         Ok(KafkaProducer {
             shared: Arc::new(Shared {
                 client,
@@ -203,19 +218,18 @@ impl KafkaProducerBuilder {
         &self,
         config: &ClientConfig,
         first_failure: &FirstFailure,
-        activity: Option<Arc<Activity>>,
+        observers: Observers,
     ) -> Result<Arc<dyn ErasedProducer>, Error> {
-        let idempotence = config.get("enable.idempotence").unwrap_or_default().to_lowercase();
-        let is_idempotent = matches!(idempotence.trim(), "true" | "t" | "1");
+        let is_idempotent = config.get("enable.idempotence").is_some_and(idempotence::is_enabled);
         let properties = self.properties.for_client(&self.servers)?;
         let inner = match properties.tokens() {
             None => start::<false>(
                 config,
-                Deliveries::new(first_failure, &properties, is_idempotent, activity),
+                Deliveries::new(first_failure, &properties, is_idempotent, observers),
             ),
             Some(_) => start::<true>(
                 config,
-                Deliveries::new(first_failure, &properties, is_idempotent, activity),
+                Deliveries::new(first_failure, &properties, is_idempotent, observers),
             ),
         };
         inner.map(Arc::from).map_err(|error| {
@@ -247,10 +261,36 @@ impl KafkaProducerBuilder {
         let contexts: Vec<_> = contexts.filter(|context| !context.is_empty()).collect();
         config.set("debug", contexts.join(",")).set_log_level(RDKafkaLogLevel::Debug);
         config.set("log.connection.close", "true"); // The only sign that a request was resent.
-        self.start(&config, Some(Arc::clone(activity)))
+        self.start(&config, Observers { activity: Some(Arc::clone(activity)), tally: None })
     }
 
-    /// Returns the size of the largest output that a transactional producer accepts.
+    /// Creates a producer for outputs without transactions, which stores nothing behind a refused
+    /// message.
+    pub(crate) fn build_gapless(
+        &self,
+        activity: &Arc<Activity>,
+        tally: &Arc<Tally>,
+    ) -> Result<KafkaProducer, Error> {
+        // The engine's budget bounds the outputs, so enqueueing them never has to wait.
+        let builder = self
+            .clone()
+            .set_default(OUTPUT_BYTES_MAX.0, OUTPUT_BYTES_MAX.1)
+            .set_default(PROPAGATION_MAX.0, PROPAGATION_MAX.1)
+            .replace("queue.buffering.max.messages", "0")
+            .replace("queue.buffering.max.kbytes", &i32::MAX.to_string());
+        let builder =
+            if self.properties.get("enable.idempotence").is_none_or(idempotence::is_enabled) {
+                builder.replace("enable.gapless.guarantee", "true")
+            } else {
+                builder.replace("acks", "all").replace(idempotence::IN_FLIGHT, "1")
+            };
+        let mut config = builder.client_config()?;
+        idempotence::reconcile(&builder.properties, &mut config, true);
+        let activity = Some(Arc::clone(activity));
+        builder.start(&config, Observers { activity, tally: Some(Arc::clone(tally)) })
+    }
+
+    /// Returns the size of the largest output that the producer accepts.
     pub(crate) fn output_max(&self) -> Result<usize, Error> {
         let native = self.transactional_config()?.create_native_config();
         let most = native.and_then(|config| config.get("message.max.bytes"));

@@ -13,27 +13,29 @@ use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
 use rdkafka::message::DeliveryResult;
 use rdkafka::metadata::Metadata;
-use rdkafka::producer::{BaseProducer, BaseRecord, Producer, ProducerContext};
+use rdkafka::producer::{BaseProducer, BaseRecord, Producer, ProducerContext, PurgeConfig};
 use rdkafka::{ClientConfig, Message as _, Offset};
 
 use super::{CREATE_TIMEOUT, NotStored};
 use crate::native::{self, Code, Opaque, PolledProducer};
+use crate::outputs::flaw::Flaw;
+use crate::outputs::tally::Tally;
 use crate::properties::Properties;
-use crate::transactions::{Activity, Failure, Flaw, STEP_TIMEOUT, Step};
+use crate::transactions::{Activity, Failure, STEP_TIMEOUT, Step};
 
-/// The callback that waits for a message's delivery report. An output has none. The mutex is never
-/// contended: it exists because `rdkafka` requires this value to be `Sync`, and a closure need not be.
+/// The callback that waits for a message's delivery report. An output has a number instead. The
+/// mutex is never contended: it exists because `rdkafka` requires this value to be `Sync`, and a closure need not be.
 pub(super) type Delivery = Opaque<Mutex<DeliveryCallback>>;
 
 type DeliveryCallback = Box<dyn FnOnce(Result<(), NotStored>) + Send>;
 
 impl Delivery {
     pub(super) fn new(on_delivery: impl FnOnce(Result<(), NotStored>) + Send + 'static) -> Self {
-        Self(Some(Box::new(Mutex::new(Box::new(on_delivery)))))
+        Self::Boxed(Box::new(Mutex::new(Box::new(on_delivery))))
     }
 
     pub(super) fn report(self, result: Result<(), NotStored>) {
-        if let Some(on_delivery) = self.0 {
+        if let Self::Boxed(on_delivery) = self {
             on_delivery.into_inner()(result);
         }
     }
@@ -45,8 +47,33 @@ pub(super) type FirstFailure = Arc<Mutex<Option<Undelivered>>>;
 /// Why outputs were not stored.
 pub(crate) struct Undelivered {
     pub(crate) text: String,
-    /// The first topic that has refused a batch for its content, and why.
-    pub(crate) flaw: Option<(String, Flaw)>,
+    /// The outputs that may have a [`Flaw`], each as its number and its error.
+    pub(crate) refused: Vec<(usize, Code)>,
+}
+
+/// Records an output's failure. A refusal's text replaces others, which may be its consequences.
+pub(super) fn record_failure(
+    first: &FirstFailure,
+    text: String,
+    number: usize,
+    code: Option<Code>,
+) {
+    let mut first = first.lock();
+    let first =
+        first.get_or_insert_with(|| Undelivered { text: text.clone(), refused: Vec::new() });
+    if let Some(code) = code.filter(|code| Flaw::is_suggested_by(*code)) {
+        first.text = text;
+        first.refused.push((number, code));
+    }
+}
+
+/// What observes a producer of outputs.
+#[derive(Clone, Default)]
+pub(super) struct Observers {
+    /// Collects errors from the log.
+    pub(super) activity: Option<Arc<Activity>>,
+    /// Gets each output's delivery report. A transaction needs only the first failure.
+    pub(super) tally: Option<Arc<Tally>>,
 }
 
 /// The producer's context, which handles delivery reports and token requests. `rdkafka` decides
@@ -58,8 +85,7 @@ pub(super) struct Deliveries<const TOKENS: bool> {
     is_idempotent: bool,
     /// Whether the broker has denied the producer a producer id, which is a fatal error.
     is_denied: AtomicBool,
-    /// Collects errors from the log. `None` unless the producer is transactional.
-    activity: Option<Arc<Activity>>,
+    observers: Observers,
 }
 
 impl<const TOKENS: bool> Deliveries<TOKENS> {
@@ -67,14 +93,14 @@ impl<const TOKENS: bool> Deliveries<TOKENS> {
         first_failure: &FirstFailure,
         properties: &Properties,
         is_idempotent: bool,
-        activity: Option<Arc<Activity>>,
+        observers: Observers,
     ) -> Self {
         Self {
             first_failure: Arc::clone(first_failure),
             properties: properties.clone(),
             is_idempotent,
             is_denied: AtomicBool::new(false),
-            activity,
+            observers,
         }
     }
 
@@ -91,7 +117,13 @@ impl<const TOKENS: bool> Deliveries<TOKENS> {
 /// A polled producer, with the `TOKENS` type parameter erased.
 pub(super) trait ErasedProducer: Send + Sync {
     fn send(&self, record: Raw<'_>) -> Result<(), (KafkaError, Delivery)>;
-    fn enqueue(&self, outputs: &[Output], timeout: Duration) -> Result<(), (usize, Code)>;
+    fn enqueue(
+        &self,
+        outputs: &[Output],
+        first_number: usize,
+        timeout: Duration,
+    ) -> Result<(), (usize, Code)>;
+    fn purge(&self);
     fn poll(&self, timeout: Duration);
     fn flush(&self, timeout: Duration) -> Result<(), KafkaError>;
     fn in_flight_count(&self) -> i32;
@@ -121,8 +153,16 @@ impl<const TOKENS: bool> ErasedProducer for PolledProducer<Deliveries<TOKENS>> {
         BaseProducer::send(self, record)
             .map_err(|(error, refused)| (error, refused.delivery_opaque))
     }
-    fn enqueue(&self, outputs: &[Output], timeout: Duration) -> Result<(), (usize, Code)> {
-        native::enqueue(self, outputs, timeout)
+    fn enqueue(
+        &self,
+        outputs: &[Output],
+        first_number: usize,
+        timeout: Duration,
+    ) -> Result<(), (usize, Code)> {
+        native::enqueue(self, outputs, first_number, timeout)
+    }
+    fn purge(&self) {
+        Producer::purge(&**self, PurgeConfig::default().queue().inflight().non_blocking());
     }
     fn poll(&self, timeout: Duration) {
         BaseProducer::poll(self, timeout);
@@ -199,7 +239,7 @@ impl<const TOKENS: bool> ClientContext for Deliveries<TOKENS> {
     }
 
     fn log(&self, level: RDKafkaLogLevel, facility: &str, text: &str) {
-        if let Some(activity) = &self.activity {
+        if let Some(activity) = &self.observers.activity {
             let is_debug = matches!(level, RDKafkaLogLevel::Debug);
             activity.on_log(facility, is_debug, text, &self.properties);
             if is_debug && self.properties.get("debug").is_none() {
@@ -207,8 +247,8 @@ impl<const TOKENS: bool> ClientContext for Deliveries<TOKENS> {
             }
         }
         let level = match level {
-            // A redrive sets `enable.gapless.guarantee`, and librdkafka then logs the property's
-            // whole description as a warning.
+            // Outputs and redrives set `enable.gapless.guarantee`, and librdkafka then logs the
+            // property's whole description as a warning.
             _ if facility == "CONFWARN" && text.contains("enable.gapless.guarantee") => {
                 log::Level::Debug
             }
@@ -246,17 +286,20 @@ impl<const TOKENS: bool> ProducerContext for Deliveries<TOKENS> {
             }
             Ok(_) => None,
         };
-        match refusal {
-            Some(refusal) if delivery.0.is_none() => {
-                let mut first = self.first_failure.lock();
-                let text = || refusal.error.to_string();
-                let first = first.get_or_insert_with(|| Undelivered { text: text(), flaw: None });
-                let code = result.as_ref().err().and_then(|(error, _)| error.rdkafka_error_code());
-                if let Some(flaw) = code.map(Code::of).and_then(Flaw::of) {
-                    first.flaw.get_or_insert_with(|| (message.topic().to_owned(), flaw));
-                }
-            }
-            refusal => delivery.report(refusal.map_or(Ok(()), Err)),
+        let Opaque::Number(number) = delivery else {
+            return delivery.report(refusal.map_or(Ok(()), Err));
+        };
+        if let Some(refusal) = &refusal {
+            let code = result.as_ref().err().and_then(|(error, _)| error.rdkafka_error_code());
+            record_failure(
+                &self.first_failure,
+                refusal.error.to_string(),
+                number,
+                code.map(Code::of),
+            );
+        }
+        if let Some(tally) = &self.observers.tally {
+            tally.record(number, refusal.map(|refusal| refusal.error));
         }
     }
 }

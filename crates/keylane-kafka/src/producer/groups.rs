@@ -9,7 +9,7 @@ use rdkafka::error::KafkaResult;
 use rdkafka::groups::GroupList;
 use rdkafka::producer::{Producer, ThreadedProducer};
 
-use super::client::Deliveries;
+use super::client::{Deliveries, Observers};
 use crate::properties::Properties;
 
 /// Returns a list that holds the group if the broker knows it.
@@ -31,7 +31,8 @@ fn fetch<const TOKENS: bool>(
 ) -> KafkaResult<GroupList> {
     // Lower the log level, because a producer warns about each consumer property.
     config.set("log.queue", "false").set("log_level", "3").set_log_level(RDKafkaLogLevel::Error);
-    let context = Deliveries::<TOKENS>::new(&Arc::default(), properties, false, None);
+    let context =
+        Deliveries::<TOKENS>::new(&Arc::default(), properties, false, Observers::default());
     let client: ThreadedProducer<_> = config.create_with_context(context)?;
     client.client().fetch_group_list(Some(group), timeout)
 }

@@ -18,22 +18,23 @@ pub(super) fn weak_acks(properties: &Properties) -> Option<(&str, &str)> {
     properties.find("acks").filter(|(_, value)| matches!(value.trim(), "0" | "1"))
 }
 
-/// Turns idempotence off for `acks=0`, `acks=1` or `retries=0`, as Java's producer does. A
-/// transactional producer needs idempotence, and ignores those settings instead. An explicit
+/// Returns whether a value of `enable.idempotence` is true, as librdkafka reads it.
+pub(super) fn is_enabled(value: &str) -> bool {
+    matches!(value.trim().to_lowercase().as_str(), "true" | "t" | "1")
+}
+
+/// Turns idempotence off for `acks=0`, `acks=1` or `retries=0`, as Java's producer does. A producer
+/// of outputs needs idempotence, and ignores those settings instead. An explicit
 /// `enable.idempotence` is left for librdkafka to check.
-pub(super) fn reconcile(
-    properties: &Properties,
-    config: &mut ClientConfig,
-    is_transactional: bool,
-) {
+pub(super) fn reconcile(properties: &Properties, config: &mut ClientConfig, is_for_outputs: bool) {
     if properties.find("enable.idempotence").is_some() {
         return;
     }
     let mut is_idempotent = true;
     for (name, value) in conflicts(properties) {
-        if is_transactional {
+        if is_for_outputs {
             log::warn!(
-                "the Kafka producer for outputs ignores {name}={value}: it uses transactions"
+                "the Kafka producer for outputs ignores {name}={value}: it needs idempotence"
             );
             config.remove(name);
         } else {
@@ -62,7 +63,7 @@ mod tests {
 
     #[test]
     fn every_outcome_keeps_a_keys_order() {
-        for (name, value, is_transactional, expected) in [
+        for (name, value, is_for_outputs, expected) in [
             ("acks", "all", false, [Some("all"), None, None]),
             ("acks", "1", false, [Some("1"), Some("false"), Some("1")]),
             ("message.send.max.retries", "0", false, [Some("0"), Some("false"), Some("1")]),
@@ -72,7 +73,7 @@ mod tests {
             let mut properties = Properties::default();
             properties.set(name.into(), value.into());
             let mut config = properties.config(&[], &[]);
-            reconcile(&properties, &mut config, is_transactional);
+            reconcile(&properties, &mut config, is_for_outputs);
             let found = [name, "enable.idempotence", IN_FLIGHT].map(|name| config.get(name));
             assert_eq!(found, expected, "{name}={value}");
         }

@@ -33,6 +33,9 @@ impl KafkaSource {
         // From here on, every revoke is acknowledged at once.
         self.closed = true;
         self.committer.close_outputs();
+        if let Some(sink) = &mut self.sink {
+            sink.withdraw();
+        }
         self.committer.fail_commits(&mut context!(self), &mut self.cluster);
         let left = self.leave(deadline);
         // Return only commit results. The engine requested the close, so it needs no events for its

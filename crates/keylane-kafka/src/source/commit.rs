@@ -6,6 +6,7 @@ use std::time::Instant;
 use super::cluster::STAMP_LEN;
 use crate::config::Options;
 use crate::native::Tag;
+use crate::transactions::UNSOUND;
 
 mod commit_pace;
 mod commits;
@@ -24,7 +25,7 @@ pub(crate) struct Committer {
     /// Commits that were refused during a rebalance. They are retried at `commit_retry_at`.
     refused: Vec<Pending>,
     commit_retry_at: Option<Instant>,
-    /// The state of transactional commits. `None` unless outputs are enabled.
+    /// The state of transactional commits. `None` unless outputs are stored exactly once.
     outgoing: Option<Outgoing>,
     /// The broker's limit for commit metadata, in characters. It is lowered if the broker rejects a
     /// commit as too long.
@@ -81,6 +82,11 @@ impl Committer {
     /// Returns why the broker refuses the transactional producer, if it does.
     pub(super) fn refusal(&self) -> Option<String> {
         self.outgoing.as_ref()?.refusal()
+    }
+
+    /// Describes a broker that was upgraded to a release whose transactions can lose outputs.
+    pub(super) fn describe_unsound_broker(&self) -> Option<String> {
+        self.outgoing.as_ref()?.has_unsound_broker().then(|| UNSOUND.to_owned())
     }
 
     pub(super) fn close_outputs(&self) {

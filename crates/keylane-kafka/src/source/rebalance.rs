@@ -125,6 +125,7 @@ impl KafkaSource {
     /// Removes partitions and reports them as lost to the engine, which must not commit them any
     /// more.
     pub(super) fn lose(&mut self, queues: &[QueueId]) {
+        self.withdraw_outputs(queues);
         for queue in queues {
             let known = self.queues.remove(*queue);
             let was_open = known.is_some_and(|s| matches!(s.phase, Phase::Open | Phase::Revoking));
@@ -134,7 +135,14 @@ impl KafkaSource {
         }
     }
 
+    fn withdraw_outputs(&mut self, queues: &[QueueId]) {
+        if let Some(sink) = &mut self.sink {
+            sink.withdraw_from(queues);
+        }
+    }
+
     fn complete_revoke(&mut self, queues: &[QueueId]) {
+        self.withdraw_outputs(queues);
         self.offsets.hold_positions(&mut context!(self));
         self.group.record_revoke(&context!(self), &mut self.cluster);
         queues.iter().for_each(|queue| self.fetcher.detach(*queue));

@@ -10,6 +10,7 @@ use super::context::context;
 use super::fetch::{TICK, check_stalls, deliver_messages};
 use super::offsets::request_ends;
 use super::queues::Phase;
+use crate::outputs::Sink;
 
 impl KafkaSource {
     /// Does all work that is due, without blocking.
@@ -23,6 +24,7 @@ impl KafkaSource {
             self.started = true;
             self.join();
         }
+        self.serve_sink(now);
         self.serve_events(now);
         self.serve_replies(now);
         self.serve_revoke(now);
@@ -45,6 +47,14 @@ impl KafkaSource {
         events.extend(self.outbox.drain());
     }
 
+    fn serve_sink(&mut self, now: Instant) {
+        let Some(sink) = &mut self.sink else { return };
+        while let Some((queue, result)) = sink.take_result() {
+            self.outbox.push(SourceEvent::outputs_sent(queue, result));
+        }
+        sink.withdraw_expired(now);
+    }
+
     /// Once per tick: retries failed fetches, probes quiet partitions and reports changes.
     pub(super) fn check_progress(&mut self, now: Instant) {
         if now < self.next_tick {
@@ -57,9 +67,10 @@ impl KafkaSource {
         self.fetcher.warn_of_round_trips(cx, &self.cluster, now);
         self.offsets.tick_first_lookups(cx.queues);
         let mut problems = self.committer.overdue_commits(cx.requests, self.cluster.leaders(), now);
-        // This problem concerns the whole source, but reporting it that way would mark the consumer
-        // as not ready. So report it for one partition.
-        if let Some(text) = self.group.describe_unknown_log(cx.options, self.offsets.member_for()) {
+        // These problems concern the whole source, but reporting them that way would mark the
+        // consumer as not ready. So report them for one partition.
+        let unknown_log = self.group.describe_unknown_log(cx.options, self.offsets.member_for());
+        if let Some(text) = self.committer.describe_unsound_broker().or(unknown_log) {
             let open = cx.queues.iter().filter(|(_, state)| state.phase == Phase::Open);
             if let Some(first) = open.map(|(queue, _)| queue).min() {
                 problems.entry(first).or_insert(text);
@@ -106,6 +117,7 @@ impl KafkaSource {
         let replace = self.replacement.is_active().then(|| Instant::now() + CHECK_EVERY);
         let parts =
             [self.group.due(), self.offsets.due(), self.committer.due(), self.fetcher.due()];
-        parts.into_iter().chain([ask, replace, Some(self.next_tick)]).flatten().min()
+        let lease = self.sink.as_ref().and_then(Sink::due);
+        parts.into_iter().chain([ask, replace, lease, Some(self.next_tick)]).flatten().min()
     }
 }

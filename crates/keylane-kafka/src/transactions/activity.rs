@@ -10,10 +10,12 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
+use super::release::Release;
 use crate::properties::Properties;
 
-/// The values of librdkafka's `debug` that report retries. They log per request, not per message.
-pub(crate) const DEBUG_CONTEXTS: &str = "eos,msg";
+/// The values of librdkafka's `debug` that report retries and a broker's request versions. They log
+/// per request, not per message.
+pub(crate) const DEBUG_CONTEXTS: &str = "eos,msg,feature";
 
 /// Part of the error text of `CONCURRENT_TRANSACTIONS`. That error is routine: a transaction that
 /// closely follows another usually gets it once.
@@ -35,6 +37,7 @@ pub(crate) struct Activity {
     /// The transaction coordinator's address, which librdkafka omits from timeouts.
     coordinator: Mutex<Option<String>>,
     interruptions: AtomicU64,
+    release: Release,
 }
 
 impl Activity {
@@ -44,6 +47,10 @@ impl Activity {
 
     pub(super) fn step(&self) -> &'static str {
         *self.step.lock()
+    }
+
+    pub(super) fn release(&self) -> &Release {
+        &self.release
     }
 
     /// Records the error or coordinator change in a line of the producer's log.
@@ -57,6 +64,9 @@ impl Activity {
         if let Some((_, change)) = text.split_once(" -> ").filter(|_| facility == "TXNCOORD") {
             let name = change.split_once(": ").map(|(name, _)| name);
             *self.coordinator.lock() = name.filter(|name| *name != "(none)").map(str::to_owned);
+        }
+        if facility == "APIVERSION" {
+            return self.release.on_api_version(text);
         }
         // Keep only root causes. Other failures, such as a message timeout, are consequences of
         // these.
@@ -105,12 +115,12 @@ impl Activity {
         self.last_error.lock().as_ref().is_some_and(|error| !error.contains(ROUTINE))
     }
 
-    pub(super) fn clear_error(&self) {
+    pub(crate) fn clear_error(&self) {
         *self.last_error.lock() = None;
     }
 
     /// Appends the last error, if there is one, to the description of a failure.
-    pub(super) fn with_cause(&self, failure: &str) -> String {
+    pub(crate) fn with_cause(&self, failure: &str) -> String {
         if let Some(error) = &*self.last_error.lock() {
             return format!("{failure}; last error: {error}");
         }

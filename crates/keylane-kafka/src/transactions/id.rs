@@ -46,7 +46,7 @@ impl TransactionalId {
         Self { text: format!("{prefix}{number:016x}"), prefix: Some(prefix) }
     }
 
-    pub(super) fn as_str(&self) -> &str {
+    pub(crate) fn as_str(&self) -> &str {
         &self.text
     }
 

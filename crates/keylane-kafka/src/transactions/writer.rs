@@ -1,5 +1,6 @@
 //! The transaction thread: runs one transaction at a time, and replaces its producer when needed.
 
+use std::borrow::Cow;
 use std::slice;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -8,10 +9,11 @@ use std::time::Instant;
 
 use keylane_source::Output;
 
-use super::destinations::{Destinations, RECHECK_EVERY};
 use super::refusals::Refusals;
-use super::{Failure, Flaw, Job, Kind, PAUSE, Part, Shared, Step, Stored, offsets, size};
+use super::{Failure, Job, Kind, PAUSE, Part, STEP_TIMEOUT, Shared, Step, Stored, offsets, size};
 use crate::native::{Code, Group, list_committing};
+use crate::outputs::destinations::{Destinations, RECHECK_EVERY, is_unplaced};
+use crate::outputs::flaw::Refused;
 use crate::producer::{KafkaProducer, KafkaProducerBuilder};
 use crate::signal::Signal;
 use crate::{Error, acl};
@@ -28,6 +30,9 @@ pub(super) struct Writer {
     producer: Option<Arc<KafkaProducer>>,
     /// Whether the producer is initialized, so that it can begin a transaction.
     is_ready: bool,
+    /// Whether a producer has been initialized. Only the first checks the broker's release, so that
+    /// an upgrade of the brokers stops no running member.
+    has_started: bool,
     destinations: Destinations,
 }
 
@@ -35,8 +40,8 @@ pub(super) struct Writer {
 struct Refusal {
     stored: Stored,
     cause: Cause,
-    /// The topic that has refused a batch for its content, and why.
-    flaw: Option<(String, Flaw)>,
+    /// The outputs that may have a flaw, each as its index in the transaction and its error.
+    refused: Vec<(usize, Code)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,7 +59,8 @@ impl Writer {
     pub(super) fn new(config: KafkaProducerBuilder, shared: Arc<Shared>) -> Result<Self, Error> {
         let first = config.build_transactional(shared.id.as_str(), &shared.activity)?;
         let destinations = Destinations::new(Arc::clone(&shared.rejections));
-        Ok(Self { config, shared, producer: Some(Arc::new(first)), is_ready: false, destinations })
+        let producer = Some(Arc::new(first));
+        Ok(Self { config, shared, producer, is_ready: false, has_started: false, destinations })
     }
 
     pub(super) fn run(
@@ -133,13 +139,26 @@ impl Writer {
         if cause == Some(Cause::Output) {
             self.destinations.forget_verified();
         }
-        if let Err(Refusal { flaw: Some((topic, flaw)), .. }) = &result {
-            self.find_flawed(topic, *flaw, &valid);
+        if let Err(refusal) = &result {
+            self.find_flawed(&refusal.refused, &valid);
         }
         let stored = result.map_or_else(|refusal| refusal.stored, |()| Stored::Yes);
         let rejected = |reason| Stored::No { reason, is_too_long: false };
         let all = verified.into_iter().map(|one| one.map_or_else(rejected, |()| stored.clone()));
         (all.collect(), cause)
+    }
+
+    /// Handles refused outputs. Afterwards, either the flawed ones are rejected, or batches are
+    /// smaller.
+    fn find_flawed(&mut self, refused: &[(usize, Code)], commits: &[&Part]) {
+        let outputs: Vec<_> = commits.iter().flat_map(|part| &part.outputs).collect();
+        let failed =
+            refused.iter().filter_map(|(index, code)| Some((*code, *outputs.get(*index)?)));
+        let Some(suspect) = Refused::among(failed) else { return };
+        match suspect.judge(&mut self.config, self.producer.as_deref()) {
+            Some(verdict) => self.shared.rejections.add(verdict, Instant::now()),
+            None => self.producer = None,
+        }
     }
 
     fn verify(&mut self, part: &Part) -> Result<(), String> {
@@ -148,6 +167,16 @@ impl Writer {
             Some(producer) if self.is_ready => self.destinations.verify(producer, &part.outputs),
             _ => Ok(()),
         }
+    }
+
+    /// Returns a commit's outputs, with a partition for those that have no key.
+    fn place<'a>(&mut self, part: &'a Part) -> Result<Cow<'a, [Output]>, String> {
+        let mut outputs = Cow::from(&part.outputs);
+        if outputs.iter().any(is_unplaced) {
+            self.verify(part)?; // The producer may not have been ready before.
+            self.destinations.place_keyless(outputs.to_mut(), part.commit.queue)?;
+        }
+        Ok(outputs)
     }
 
     fn transact_and_adapt(&mut self, group: &Arc<Group>, commits: &[&Part]) -> Result<(), Refusal> {
@@ -165,12 +194,16 @@ impl Writer {
 
     /// Runs one transaction, which stores either all commits or none.
     fn transact(&mut self, group: &Arc<Group>, commits: &[&Part]) -> Result<(), Refusal> {
+        self.make_ready().map_err(|failure| self.refuse("begin a transaction", &failure))?;
+        let outputs: Result<Vec<_>, _> = commits.iter().map(|part| self.place(part)).collect();
+        let outputs = outputs
+            .map_err(|text| self.refuse("send an output", &Failure::new(Kind::Step, text)))?;
         self.begin().map_err(|failure| self.refuse("begin a transaction", &failure))?;
         let producer = self.producer.as_ref().expect("it has begun");
         let interruptions = self.shared.activity.interruptions();
         producer.take_failure(); // Of a transaction before, whose messages were dropped.
         self.shared.activity.set_step("add outputs and offsets");
-        if let Err((doing, failure)) = fill(producer, group, commits) {
+        if let Err((doing, failure)) = fill(producer, group, commits, &outputs) {
             return Err(self.abort(doing, &failure));
         }
         if let Err(failure) = self.confirm_outputs(producer) {
@@ -199,7 +232,7 @@ impl Writer {
         while !self.is_closed() && self.make_ready().is_err() {
             std::thread::sleep(PAUSE);
         }
-        Err(Refusal { stored: Stored::Unknown, cause: Cause::Other, flaw: None })
+        Err(Refusal { stored: Stored::Unknown, cause: Cause::Other, refused: Vec::new() })
     }
 
     /// Flushes the outputs, and fails if any was not stored. librdkafka itself would commit a
@@ -236,10 +269,26 @@ impl Writer {
                 self.shared.refusals.lock().on_refusal(failure, Instant::now());
             }
             ready?;
+            self.check_first_broker()?;
             *self.shared.refusals.lock() = Refusals::default();
             self.is_ready = true;
         }
         Ok(())
+    }
+
+    fn check_first_broker(&mut self) -> Result<(), Failure> {
+        if std::mem::replace(&mut self.has_started, true) {
+            return Ok(());
+        }
+        if let Some(producer) = &self.producer {
+            producer.await_log(STEP_TIMEOUT);
+        }
+        if !self.shared.has_unsound_broker() {
+            return Ok(());
+        }
+        self.shared.is_closed.store(true, Ordering::Relaxed);
+        self.shared.is_refused.store(true, Ordering::Relaxed);
+        Err(Failure::new(Kind::Producer, "the broker's transactions can lose outputs"))
     }
 
     fn begin(&mut self) -> Result<(), Failure> {
@@ -270,8 +319,9 @@ impl Writer {
     }
 
     fn refuse(&self, doing: &str, failure: &Failure) -> Refusal {
-        let output = self.producer.as_deref().and_then(KafkaProducer::take_failure);
-        let flaw = output.as_ref().and_then(|output| output.flaw.clone());
+        let mut output = self.producer.as_deref().and_then(KafkaProducer::take_failure);
+        let refused =
+            output.as_mut().map(|output| std::mem::take(&mut output.refused)).unwrap_or_default();
         let (cause, reason) = match output {
             // After a group error, librdkafka purges the queued outputs and reports each as failed,
             // so those failures are not the cause.
@@ -283,7 +333,7 @@ impl Writer {
             self.shared.activity.with_cause(&format!("{doing} as {:?}: {reason}", self.id()));
         let acl = if cause == Cause::Output { acl::to_add_outputs(&reason) } else { String::new() };
         let is_too_long = failure.code == Code::METADATA_TOO_LONG;
-        Refusal { stored: Stored::No { reason: reason + &acl, is_too_long }, cause, flaw }
+        Refusal { stored: Stored::No { reason: reason + &acl, is_too_long }, cause, refused }
     }
 
     fn id(&self) -> &str {
@@ -320,14 +370,17 @@ impl Writer {
     }
 }
 
-/// Adds the outputs and offsets of `commits` to the transaction.
+/// Adds the offsets of `commits`, and their `outputs`, to the transaction.
 fn fill(
     producer: &Arc<KafkaProducer>,
     group: &Arc<Group>,
     commits: &[&Part],
+    outputs: &[Cow<'_, [Output]>],
 ) -> Result<(), (&'static str, Failure)> {
-    for part in commits {
-        send(producer, &part.outputs).map_err(|failure| ("send an output", failure))?;
+    let mut index = 0;
+    for of_commit in outputs {
+        send(producer, of_commit, index).map_err(|failure| ("send an output", failure))?;
+        index += of_commit.len();
     }
     // The list may be empty, in which case librdkafka sends nothing.
     let with_offsets = commits.iter().filter(|part| part.has_offset);
@@ -338,7 +391,7 @@ fn fill(
     offsets::add(producer, group, offsets).map_err(|failure| ("add offsets", failure))
 }
 
-fn send(producer: &KafkaProducer, outputs: &[Output]) -> Result<(), Failure> {
-    let sent = producer.send_in_transaction(outputs);
+fn send(producer: &KafkaProducer, outputs: &[Output], first_index: usize) -> Result<(), Failure> {
+    let sent = producer.send_outputs(outputs, first_index);
     sent.map_err(|code| Failure { code, text: code.to_string(), kind: Kind::Transaction })
 }

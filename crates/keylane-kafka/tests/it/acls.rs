@@ -252,7 +252,7 @@ fn a_generated_transactional_id_needs_write_on_the_groups_prefix() {
         user.broker.fill(0, 0..3);
         let topic = user.sink.clone();
         let listener = listen::each(move |_, _| Ok(Outcome::DoneWith(vec![Output::to(&topic)])));
-        let source = source(user, protocol).enable_outputs().build().unwrap();
+        let source = source(user, protocol).exactly_once().build().unwrap();
         let consumer = Consumer::builder(source).shards(1).start(listener).unwrap();
         let prefix = format!("{}-", user.group);
         let acl = needs("Write", "TransactionalId prefix", &prefix);

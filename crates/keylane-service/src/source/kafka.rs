@@ -25,6 +25,8 @@ const PRODUCER: &str = "acks batch. compression. delivery. enable.gapless. enabl
     linger. message.send. message.timeout. partitioner queue.buffering. request. retries sticky. \
     transaction.";
 
+const FORMER_OUTPUTS: &str = "kafka.enable_outputs";
+
 fn has_prefix(name: &str, prefixes: &str) -> bool {
     let name = name.strip_prefix("topic.").filter(|_| prefixes == PRODUCER).unwrap_or(name);
     prefixes.split(' ').any(|prefix| name.starts_with(prefix))
@@ -39,7 +41,8 @@ struct Table {
     producer_properties: Properties,
     topic_pattern: Option<String>,
     assign: Vec<String>,
-    enable_outputs: Option<bool>,
+    exactly_once: Option<bool>,
+    kafka_20734_fixed: bool,
     transactional_id: Option<String>,
     revoke_bound: Option<Time>,
     broker_session_timeout: Option<Time>,
@@ -73,7 +76,7 @@ pub(super) struct Kafka {
     producer: KafkaProducerBuilder,
     /// The properties that every client gets. If a property is listed twice, the later entry wins.
     connection: Vec<(String, String)>,
-    /// `None` without outputs, and empty for a generated id.
+    /// `None` unless outputs are stored exactly once, and empty for a generated id.
     transactional_id: Option<String>,
     letters: LettersTable,
 }
@@ -148,7 +151,8 @@ impl Table {
     fn consumer(&self, servers: &str, group: &str) -> KafkaSourceBuilder {
         type Builder = KafkaSourceBuilder;
 
-        let builder = KafkaSource::builder(servers, group);
+        let builder =
+            KafkaSource::builder(servers, group).kafka_20734_fixed(self.kafka_20734_fixed);
         let builder = self.revoke_bound.iter().fold(builder, |it, time| it.revoke_bound(time.0));
         let session = self.broker_session_timeout.iter();
         let builder = session.fold(builder, |it, time| it.broker_session_timeout(time.0));
@@ -162,6 +166,11 @@ impl Kafka {
         subscription: &mut Subscription,
         settings: &mut Settings,
     ) -> Result<Self, Error> {
+        if settings.layer(FORMER_OUTPUTS).is_some() {
+            let step = "is now kafka.exactly_once: rename it, or delete it to store outputs at \
+                        least once";
+            return Err(settings.invalid(FORMER_OUTPUTS, step));
+        }
         let table: Table = settings.take("kafka")?.unwrap_or_default();
         let reading = table.reading(subscription, settings)?;
         let needs_headers = ["key_header", "tenant_header", "barrier.header"]
@@ -219,7 +228,7 @@ impl Kafka {
             consumer,
             producer,
             connection,
-            transactional_id: match table.enable_outputs {
+            transactional_id: match table.exactly_once {
                 None => table.transactional_id,
                 Some(is_enabled) => is_enabled.then(|| table.transactional_id.unwrap_or_default()),
             },
@@ -259,10 +268,10 @@ impl Broker for Kafka {
     fn open(&self, settings: &Settings) -> Result<Opened, Error> {
         let invalid = |error| explain(&error, settings);
         let sink = self.letter_topics.open(|topic| self.sink(topic)).map_err(invalid)?;
-        let mut source = self.member();
-        if let Some(id) = &self.transactional_id {
-            source = source.outputs(self.producer.clone(), id);
-        }
+        let source = match &self.transactional_id {
+            Some(id) => self.member().outputs(self.producer.clone(), id),
+            None => self.member().output_producer(self.producer.clone()),
+        };
         Ok((Box::new(source.build().map_err(invalid)?), sink))
     }
 

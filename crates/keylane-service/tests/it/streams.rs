@@ -112,7 +112,7 @@ fn outputs_for_a_source_without_them_stop_the_service() {
     let member = Member::start(invoices::launch(topic.service(&[])));
     until("the stop", || !member.0.consumer().health().live);
     let error = RUNTIME.block_on(member.0.stop()).unwrap_err().to_string();
-    assert!(error.contains("kafka.enable_outputs"), "{error}");
+    assert!(error.contains("source stores none"), "{error}");
     assert_eq!((topic.script.committed(queue(0)).unwrap_or(0), topic.dead_offsets()), (0, vec![]));
 }
 

@@ -14,8 +14,8 @@ use crate::config::OutOfRange;
 impl ConsumerBuilder {
     /// Sets how often changed offsets are committed. Default: 1 s; 1 ms to 1 h.
     ///
-    /// With Kafka's outputs, each commit is a transaction that makes them readable. The default is
-    /// then 80 ms while outputs wait.
+    /// With exactly-once outputs, each commit is a transaction that makes them readable. The default
+    /// is then 80 ms while outputs wait.
     pub fn commit_interval(mut self, interval: Duration) -> Self {
         self.config.commit_interval = interval;
         self.config.transaction_interval = None;

@@ -240,6 +240,6 @@ fn outputs_stop_the_consumer_if_the_source_stores_none() {
     });
     let policy = FailurePolicy::default().attempts_max(1).then(Exhausted::Skip);
     let error = rig.builder().failure(policy).start(listener).unwrap().wait().unwrap_err();
-    assert!(error.is_stopped_by_listener() && error.to_string().contains("enable_outputs"));
+    assert!(error.is_stopped_by_listener() && error.to_string().contains("source stores none"));
     rig.wait_for_commit(q(0), 1);
 }

@@ -150,7 +150,7 @@ impl KafkaCluster {
         }
         check_java()?;
         let jars = Jars(create_folder(&Place::kafka_folder())?);
-        jars.fetch()?;
+        jars.fetch(crate::brokers::KafkaVersion::default())?;
         if !self.folder.join(SIZE_FILE).exists() {
             self.format(&jars)?;
         }

@@ -9,8 +9,7 @@
     <dependency>
       <groupId>org.apache.kafka</groupId>
       <artifactId>kafka_2.13</artifactId>
-      <!-- 4.3.0 to 4.4.0 lose transaction markers at a restart (KAFKA-20734). -->
-      <version>4.2.2</version>
+      <version>KAFKA_VERSION</version>
     </dependency>
     <!-- Without it the broker's log, and with it the reason of a failed start, is thrown away. -->
     <dependency>

@@ -20,7 +20,7 @@ const TESTS: Selection = &[
     "engine::topics::",
     // Leave out the output tests that wait for the first commit of a fixed assignment. These tests
     // cannot pass, because kfake fails the offset lookup of a group that does not exist yet.
-    "engine::outputs::each_output_is_stored_once_while_a_group",
+    "outputs_are_stored_while_a_group",
     "engine::outputs::each_output_is_stored_once_while_the_producer",
     // kfake is not configured to compact, and it accepts invalid topic names.
     "--skip",

@@ -4,8 +4,8 @@ use xtask::brokers::{Broker, Place};
 
 use super::faults::{self, select, test_on_cluster};
 use super::{
-    CHAOS, EXPIRY, FAULTS, MOCK_FAULTS, RECOVERY, SLOW_REQUESTS, UPGRADE, test_at, test_kills,
-    test_state_topic, test_tls,
+    CHAOS, EXPIRY, FAULTS, MOCK_FAULTS, RECOVERY, SLOW_REQUESTS, UPGRADE, test_4_4, test_at,
+    test_kills, test_state_topic, test_tls,
 };
 use crate::ci::{Depth, Done, nextest};
 use crate::integration::{tests, with_broker, with_java};
@@ -43,6 +43,12 @@ pub(crate) fn expiry(_: Depth) -> Ended<Done> {
 pub(crate) fn restarts(depth: Depth) -> Ended<Done> {
     with_broker("kafka-restarts", with_short_retention(), |running, place| {
         test_kills(running, place, depth)
+    })
+}
+
+pub(crate) fn newest(depth: Depth) -> Ended<Done> {
+    with_broker("kafka-4.4", Place::usual(Broker::Kafka), |running, place| {
+        test_4_4(running, place, depth)
     })
 }
 

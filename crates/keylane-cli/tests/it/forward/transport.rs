@@ -283,7 +283,7 @@ fn replies_refuse_loops_and_unsupported_settings() {
         ("KAFKA --topic t --state-topic out", "", "must differ"),
         ("KAFKA --topic t --batch 2", "", "conflicts with batch"),
         ("KAFKA --topic t", "mode = 'concurrent'", "order per key"),
-        ("KAFKA --topic t", "kafka.enable_outputs = false", "conflicts with kafka.enable_outputs"),
+        ("KAFKA --topic t", "kafka.enable_outputs = true", "is now kafka.exactly_once"),
         ("--rocketmq ADDRESS --topic t --batch 2", "", "conflicts with batch"),
     ] {
         std::fs::write(shell.path("forward.toml"), settings).unwrap();

@@ -11,15 +11,15 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Rebuilds each delivered message as an output.
 #[derive(Default)]
-struct Delivered(Mutex<Vec<Output>>);
+struct Delivered(Mutex<Vec<(usize, Output)>>);
 
 impl ClientContext for Delivered {}
 
 impl ProducerContext for Delivered {
-    type DeliveryOpaque = Opaque<u8>;
+    type DeliveryOpaque = Opaque<u16>;
 
-    fn delivery(&self, result: &DeliveryResult<'_>, opaque: Opaque<u8>) {
-        let (Ok(message), None) = (result, opaque.0) else { return };
+    fn delivery(&self, result: &DeliveryResult<'_>, opaque: Opaque<u16>) {
+        let (Ok(message), Opaque::Number(number)) = (result, opaque) else { return };
         let headers = message.headers().into_iter().flat_map(|headers| headers.iter());
         let headers = headers
             .map(|header| (header.key.to_owned(), header.value.map(<[u8]>::to_vec)))
@@ -27,7 +27,7 @@ impl ProducerContext for Delivered {
         let output = Output::to(message.topic()).with_headers(headers);
         let output = message.key().map(<[u8]>::to_vec).into_iter().fold(output, Output::with_key);
         let payload = message.payload().map(<[u8]>::to_vec);
-        self.0.lock().push(payload.into_iter().fold(output, Output::with_payload));
+        self.0.lock().push((number, payload.into_iter().fold(output, Output::with_payload)));
     }
 }
 
@@ -52,14 +52,15 @@ fn outputs_of_every_shape_keep_their_order_through_a_full_queue() {
             _ => output.with_key(vec![number]).with_payload(vec![number; 9]),
         }
     };
-    let mut outputs: Vec<_> = (0..60).map(output).collect();
+    let outputs: Vec<_> = (0..60).map(output).collect();
     let producer = producer(&cluster.bootstrap_servers());
-    enqueue(&producer, &outputs, TIMEOUT).unwrap();
+    enqueue(&producer, &outputs, 100, TIMEOUT).unwrap();
     flush(producer.client(), TIMEOUT).unwrap();
 
     let mut delivered = producer.context().0.lock().clone();
-    delivered.sort_by(|one, other| one.topic().cmp(other.topic()));
-    outputs.sort_by(|one, other| one.topic().cmp(other.topic()));
+    let mut outputs: Vec<_> = (100..).zip(outputs).collect();
+    delivered.sort_by(|one, other| one.1.topic().cmp(other.1.topic()));
+    outputs.sort_by(|one, other| one.1.topic().cmp(other.1.topic()));
     assert_eq!(delivered, outputs);
 }
 
@@ -78,6 +79,6 @@ fn the_first_refused_output_is_reported() {
         (vec![plain; 9], (7, Code::QUEUE_FULL)),
     ] {
         let producer = producer(&cluster.bootstrap_servers());
-        assert_eq!(enqueue(&producer, &outputs, Duration::ZERO), Err(expected));
+        assert_eq!(enqueue(&producer, &outputs, 0, Duration::ZERO), Err(expected));
     }
 }

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use keylane_source::{Commit, Committed, Output, OutputCheck, QueueId, Watermark};
+use keylane_source::{Commit, Committed, Output, OutputCheck, QueueId, SourceError, Watermark};
 
 use super::Committer;
 use super::commits::{COMMIT_RETRY_DELAY, Pending, longest_metadata, report_commit};
@@ -15,7 +15,7 @@ use crate::source::context::Context;
 use crate::source::fetch::STALLED_AFTER;
 use crate::source::offsets::committed_of;
 use crate::source::requests::Request;
-use crate::transactions::{Job, Part, Stored, Transactions};
+use crate::transactions::{Job, Part, Stored, Transactions, UNSOUND};
 
 mod in_doubt;
 
@@ -105,6 +105,10 @@ impl Outgoing {
     /// Returns why the broker refuses the transactional producer, if it does.
     pub(super) fn refusal(&self) -> Option<String> {
         self.thread.refusal()
+    }
+
+    pub(super) fn has_unsound_broker(&self) -> bool {
+        self.thread.has_unsound_broker()
     }
 
     pub(super) fn close(&self) {
@@ -235,6 +239,10 @@ impl Committer {
     /// Reports the results of the finished transaction's commits.
     pub(crate) fn serve_outputs(&mut self, cx: &mut Context<'_>, cluster: &mut Cluster) {
         let Some(outgoing) = &mut self.outgoing else { return };
+        if outgoing.thread.take_refused() {
+            let error = format!("store outputs exactly once: {UNSOUND}");
+            cx.outbox.push_error(SourceError::fatal(error));
+        }
         if outgoing.running.is_empty() {
             return;
         }

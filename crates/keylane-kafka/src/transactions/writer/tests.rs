@@ -13,9 +13,13 @@ use rdkafka::types::RDKafkaRespErr;
 
 use super::*;
 use crate::native::{Client, list_at};
-use crate::transactions::{TransactionalId, Transactions};
+use crate::transactions::{ExactlyOnce, TransactionalId, Transactions};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
+
+fn named(id: &str) -> ExactlyOnce {
+    ExactlyOnce { id: TransactionalId::named(id.to_owned()), has_fixed_brokers: false }
+}
 
 /// A transaction thread on a mock cluster. Broker 1 is the coordinator, and broker 2 leads the
 /// topic.
@@ -43,8 +47,7 @@ impl Setup {
         let producer = KafkaProducer::builder(servers)
             .set("socket.timeout.ms", "2000")
             .set("transaction.timeout.ms", "60000");
-        let id = TransactionalId::named("id".to_owned());
-        let transactions = Transactions::start(producer, id, Arc::default()).unwrap();
+        let transactions = Transactions::start(producer, named("id"), Arc::default()).unwrap();
         Self { transactions, consumer, owner }
     }
 
@@ -166,7 +169,7 @@ fn an_output_after_an_abort_is_not_taken_for_a_duplicate() {
 }
 
 fn writer(config: KafkaProducerBuilder) -> Writer {
-    let shared = Shared::new(TransactionalId::named("other".to_owned()));
+    let shared = Shared::new(named("other"));
     Writer::new(config, Arc::new(shared)).unwrap()
 }
 
@@ -180,7 +183,7 @@ fn a_stale_generation_is_not_blamed_on_an_output() {
         let producer = writer.config.clone().build().unwrap();
         let too_large = RDKafkaRespErr::RD_KAFKA_RESP_ERR_MSG_SIZE_TOO_LARGE;
         setup.cluster().request_errors(Produce, &[too_large]);
-        producer.send_in_transaction(&[Output::to("t")]).unwrap();
+        producer.send_outputs(&[Output::to("t")], 0).unwrap();
         let start = Instant::now();
         while !producer.has_failure() {
             assert!(start.elapsed() < TIMEOUT, "the output did not fail");

@@ -1,5 +1,6 @@
-//! A listener's outputs are stored exactly once and in order per key, despite kills, fencing and
-//! refusals. `KEYLANE_KAFKA_KILLS` raises the number of repetitions.
+//! A listener's outputs are stored in order per key, despite kills, fencing and refusals: at least
+//! once by default, and exactly once on request. `KEYLANE_KAFKA_KILLS` raises the number of
+//! repetitions.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -17,8 +18,29 @@ use super::{ANSWER, Filler, PATIENCE, STOP, Stage, under_load, until};
 use crate::member::Member as Reader;
 use crate::real_broker::{Broker, LOOKS_SOON};
 
+/// Defines a test for each [`Guarantee`] from each of these functions.
+macro_rules! with_each_guarantee {
+    ($($test:ident),* $(,)?) => {
+        mod at_least_once {
+            $(#[test]
+            fn $test() {
+                super::$test(crate::engine::outputs::Guarantee::AtLeastOnce);
+            })*
+        }
+        mod exactly_once {
+            $(#[test]
+            fn $test() {
+                super::$test(crate::engine::outputs::Guarantee::ExactlyOnce);
+            })*
+        }
+    };
+}
+pub(super) use with_each_guarantee;
+
+mod contents;
 mod control;
 mod refused;
+mod releases;
 mod stuck_key;
 
 const PARTITIONS: u32 = 4;
@@ -28,44 +50,81 @@ pub(super) fn kills(default: usize) -> usize {
     std::env::var("KEYLANE_KAFKA_KILLS").map_or(default, |kills| kills.parse().unwrap())
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Guarantee {
+    AtLeastOnce,
+    ExactlyOnce,
+}
+
+impl Guarantee {
+    fn select(self, source: KafkaSourceBuilder) -> KafkaSourceBuilder {
+        match self {
+            Self::AtLeastOnce => source,
+            Self::ExactlyOnce => source.exactly_once(),
+        }
+    }
+
+    fn parse(name: &str) -> Self {
+        let all = [Self::AtLeastOnce, Self::ExactlyOnce];
+        all.into_iter().find(|guarantee| format!("{guarantee:?}") == name).unwrap()
+    }
+}
+
 /// An input topic and an output topic.
 pub(super) struct Flow {
+    guarantee: Guarantee,
     stage: Stage,
     outputs: Broker,
 }
 
 impl Flow {
-    pub(super) fn new(test: &str) -> Option<Self> {
-        Self::with_output_settings(test, &[])
+    pub(super) fn new(test: &str, guarantee: Guarantee) -> Option<Self> {
+        Self::with_output_settings(test, guarantee, &[])
     }
 
-    fn with_output_settings(test: &str, settings: &[(&str, &str)]) -> Option<Self> {
+    fn with_output_settings(
+        test: &str,
+        guarantee: Guarantee,
+        settings: &[(&str, &str)],
+    ) -> Option<Self> {
         let partitions = i32::try_from(PARTITIONS).unwrap();
         let stage = Stage::new(test, partitions, &[])?;
         let outputs = Broker::with_topic(&format!("{test}-outputs"), partitions, settings)?;
-        Some(Self { stage, outputs })
+        Some(Self { guarantee, stage, outputs })
     }
 
     /// A source whose session outlasts the pauses of a loaded machine.
     fn patient_source(&self) -> KafkaSourceBuilder {
-        self.stage.broker.source().set("session.timeout.ms", "45000")
+        self.guarantee.select(self.stage.broker.source().set("session.timeout.ms", "45000"))
     }
 
     /// Waits until the group has committed everything, then checks all committed outputs.
     fn verdict(&self, sent: u64) {
         self.stage.until_committed(PARTITIONS);
-        // Check the input first, because a fault in it would also appear in the outputs.
-        for (what, topic) in [("message", &self.stage.broker), ("output", &self.outputs)] {
-            let all = self.read(&topic.topic);
+        let by_key = |topic: &Broker| {
             let mut keys = HashMap::<_, Vec<_>>::new();
-            all.iter().for_each(|(key, n)| keys.entry(key).or_default().push(n));
-            for (key, numbers) in keys {
-                if let Some(at) = numbers.windows(2).position(|two| two[0] >= two[1]) {
-                    let around = &numbers[at.saturating_sub(3)..numbers.len().min(at + 6)];
-                    panic!("{key}: {what} {} follows {}: {around:?}", numbers[at + 1], numbers[at]);
-                }
+            for (key, number) in self.read(&topic.topic) {
+                keys.entry(key).or_default().push(number);
             }
-            assert_eq!(all.len() as u64, sent, "as many {what}s as were sent");
+            keys
+        };
+        // Check the input first, because a fault in it would also appear in the outputs.
+        let inputs = by_key(&self.stage.broker);
+        assert!(inputs.values().all(|numbers| numbers.is_sorted_by(|one, next| one < next)));
+        assert_eq!(inputs.values().map(Vec::len).sum::<usize>() as u64, sent);
+        let outputs = by_key(&self.outputs);
+        assert_eq!(outputs.len(), inputs.len(), "keys with outputs");
+        for (key, inputs) in inputs {
+            let outputs = &outputs[&key];
+            let mut next = 0;
+            for (at, output) in outputs.iter().enumerate() {
+                let index = inputs.binary_search(output).unwrap();
+                let is_repeat = index < next && self.guarantee == Guarantee::AtLeastOnce;
+                let around = &outputs[at.saturating_sub(4)..outputs.len().min(at + 5)];
+                assert!(index == next || is_repeat, "{key}: {output} is out of order: {around:?}");
+                next = index + 1;
+            }
+            assert_eq!(next, inputs.len(), "{key} does not end on its newest output");
         }
     }
 
@@ -75,7 +134,8 @@ impl Flow {
         // A restarted broker may wait for lost members for up to `max.poll.interval.ms`.
         let source = broker.source().set("session.timeout.ms", "10000");
         let source = source.set("max.poll.interval.ms", "30000");
-        let consumer = pass_on(source.set("transactional.id", id), &self.outputs.topic);
+        let source = self.guarantee.select(source.set("transactional.id", id));
+        let consumer = pass_on(source, &self.outputs.topic);
         let mut filler = Filler::new(&self.stage, PARTITIONS, KEYS);
         if times > 10 {
             // The consumer runs only briefly between disturbances, and must not fall far behind.
@@ -94,6 +154,15 @@ impl Flow {
 
     /// Returns the keys and numbers of a topic's messages, in order per partition.
     fn read(&self, topic: &str) -> Vec<(String, u64)> {
+        let of = |message: &Message| {
+            let text = |bytes: Option<&[u8]>| str::from_utf8(bytes.unwrap()).unwrap().to_owned();
+            (text(message.key()), text(message.payload()).parse().unwrap())
+        };
+        self.messages(topic).iter().map(of).collect()
+    }
+
+    /// Returns a topic's messages, in order per partition.
+    fn messages(&self, topic: &str) -> Vec<Message> {
         let all = (0..PARTITIONS).map(|partition| (topic, partition));
         // A group that has committed nothing begins at the start.
         let group = format!("{topic}-read");
@@ -108,11 +177,7 @@ impl Flow {
             });
         }
         reader.close().unwrap();
-        let of = |message: &Message| {
-            let text = |bytes: Option<&[u8]>| str::from_utf8(bytes.unwrap()).unwrap().to_owned();
-            (text(message.key()), text(message.payload()).parse().unwrap())
-        };
-        reader.messages.values().flatten().map(of).collect()
+        reader.messages.values().flatten().cloned().collect()
     }
 
     /// Waits until the group has committed more of each of these partitions.
@@ -136,7 +201,7 @@ fn copy(message: &Message, topic: &str) -> Outcome {
 
 /// Starts a consumer that copies each message to the output topic. Some attempts fail.
 fn pass_on(source: KafkaSourceBuilder, outputs: &str) -> Consumer {
-    let source = source.set(LOOKS_SOON.0, LOOKS_SOON.1).enable_outputs().build().unwrap();
+    let source = source.set(LOOKS_SOON.0, LOOKS_SOON.1).build().unwrap();
     let outputs = outputs.to_owned();
     let listener = listen::each(move |message: &Message, context| {
         match (message.offset().get() + u64::from(context.attempt())) % 50 {
@@ -149,12 +214,18 @@ fn pass_on(source: KafkaSourceBuilder, outputs: &str) -> Consumer {
     builder.commit_interval(Duration::from_millis(50)).start(listener).unwrap()
 }
 
-#[test]
-fn each_output_is_stored_once_while_members_are_killed() {
-    let Some(flow) = Flow::new("killed-members") else { return };
+with_each_guarantee!(
+    outputs_are_stored_while_members_are_killed,
+    outputs_are_stored_while_subscribers_are_killed,
+    outputs_are_stored_while_a_group_is_rebalanced,
+    an_output_that_is_too_large_fails_its_message_alone,
+);
+
+fn outputs_are_stored_while_members_are_killed(guarantee: Guarantee) {
+    let Some(flow) = Flow::new("killed-members", guarantee) else { return };
     let folder = tempfile::tempdir().unwrap();
     let (servers, topic) = (&flow.stage.broker.servers, &flow.stage.broker.topic);
-    let spec = format!("{servers};{topic};{}", flow.outputs.topic);
+    let spec = format!("{servers};{topic};{};{guarantee:?}", flow.outputs.topic);
     let journal = folder.path().join("journal");
     // Each member derives its partition from its number.
     let mut members = Members::new("engine::outputs::a_member", &spec, &journal).unwrap();
@@ -178,23 +249,23 @@ fn each_output_is_stored_once_while_members_are_killed() {
 #[test]
 fn a_member() {
     let Some(member) = Member::of_this_process() else { return };
-    let [servers, topic, outputs] = member.spec.split(';').collect::<Vec<_>>()[..] else {
+    let [servers, topic, outputs, guarantee] = member.spec.split(';').collect::<Vec<_>>()[..]
+    else {
         panic!("{}", member.spec)
     };
     let partition = member.id.0 % PARTITIONS;
     let source = KafkaSource::builder(servers, topic).assign([(topic, partition)]);
-    let consumer = pass_on(source, outputs);
+    let consumer = pass_on(Guarantee::parse(guarantee).select(source), outputs);
     member.wait();
     consumer.stop(STOP).unwrap();
 }
 
 /// No successor shares a killed member's transactional id, so an open transaction has to time out.
-#[test]
-fn each_output_is_stored_once_while_subscribers_are_killed() {
-    let Some(flow) = Flow::new("killed-subscribers") else { return };
+fn outputs_are_stored_while_subscribers_are_killed(guarantee: Guarantee) {
+    let Some(flow) = Flow::new("killed-subscribers", guarantee) else { return };
     let folder = tempfile::tempdir().unwrap();
     let broker = &flow.stage.broker;
-    let spec = format!("{};{};{}", broker.servers, broker.topic, flow.outputs.topic);
+    let spec = format!("{};{};{};{guarantee:?}", broker.servers, broker.topic, flow.outputs.topic);
     let journal = folder.path().join("journal");
     let mut members = Members::new("engine::outputs::a_subscriber", &spec, &journal).unwrap();
     let mut filler = Filler::new(&flow.stage, PARTITIONS, KEYS);
@@ -215,7 +286,8 @@ fn each_output_is_stored_once_while_subscribers_are_killed() {
 #[test]
 fn a_subscriber() {
     let Some(member) = Member::of_this_process() else { return };
-    let [servers, topic, outputs] = member.spec.split(';').collect::<Vec<_>>()[..] else {
+    let [servers, topic, outputs, guarantee] = member.spec.split(';').collect::<Vec<_>>()[..]
+    else {
         panic!("{}", member.spec)
     };
     // The session ends first, so the next owner finds the killed member's offsets still pending.
@@ -224,15 +296,14 @@ fn a_subscriber() {
         .set("session.timeout.ms", "3000")
         .set("heartbeat.interval.ms", "200")
         .set("transaction.timeout.ms", "5000");
-    let consumer = pass_on(source, outputs);
+    let consumer = pass_on(Guarantee::parse(guarantee).select(source), outputs);
     member.wait();
     consumer.stop(STOP).unwrap();
 }
 
-#[test]
-fn each_output_is_stored_once_while_a_group_is_rebalanced() {
-    let Some(flow) = Flow::new("rebalanced") else { return };
-    let join = || pass_on(flow.stage.broker.source(), &flow.outputs.topic);
+fn outputs_are_stored_while_a_group_is_rebalanced(guarantee: Guarantee) {
+    let Some(flow) = Flow::new("rebalanced", guarantee) else { return };
+    let join = || pass_on(guarantee.select(flow.stage.broker.source()), &flow.outputs.topic);
     let mut filler = Filler::new(&flow.stage, PARTITIONS, KEYS);
     let members = under_load(&mut filler, || {
         let mut members = vec![join()];
@@ -250,7 +321,7 @@ fn each_output_is_stored_once_while_a_group_is_rebalanced() {
 
 #[test]
 fn each_output_is_stored_once_while_the_producer_is_fenced() {
-    let Some(flow) = Flow::new("fenced") else { return };
+    let Some(flow) = Flow::new("fenced", Guarantee::ExactlyOnce) else { return };
     flow.disturbed(kills(3), |servers, id| {
         let mut config = ClientConfig::new();
         config.set("bootstrap.servers", servers).set("transactional.id", id);
@@ -259,12 +330,11 @@ fn each_output_is_stored_once_while_the_producer_is_fenced() {
     });
 }
 
-#[test]
-fn an_output_that_is_too_large_fails_its_message_alone() {
+fn an_output_that_is_too_large_fails_its_message_alone(guarantee: Guarantee) {
     let is_too_large = |n: &u64| n % 4 == 1;
-    let Some(flow) = Flow::new("too-large") else { return };
-    let (broker, outputs) = (&flow.stage.broker, flow.outputs.topic.clone());
-    let source = broker.source().enable_outputs();
+    let Some(flow) = Flow::new("too-large", guarantee) else { return };
+    let outputs = flow.outputs.topic.clone();
+    let source = flow.patient_source();
     let listener = listen::each(move |message: &Message, _| {
         let payload = message.payload_bytes().unwrap().clone();
         let n: u64 = str::from_utf8(&payload).unwrap().parse().unwrap();

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::outputs::{Flow, kills};
+use super::outputs::{Flow, Guarantee, kills, with_each_guarantee};
 use super::{Filler, Stage, start, under_load, until, until_assigned};
 use crate::real_broker::restart;
 
@@ -38,9 +38,10 @@ fn a_broker_that_is_killed_under_load_loses_nothing() {
     stage.verdict(members, filler.sent);
 }
 
-#[test]
-fn each_output_is_stored_once_while_the_broker_is_killed() {
+with_each_guarantee!(outputs_are_stored_while_the_broker_is_killed);
+
+fn outputs_are_stored_while_the_broker_is_killed(guarantee: Guarantee) {
     let Some(restart) = restart() else { return };
-    let Some(flow) = Flow::new("killed-broker") else { return };
+    let Some(flow) = Flow::new("killed-broker", guarantee) else { return };
     flow.disturbed(kills(1), |_, _| restart());
 }

@@ -5,10 +5,11 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Once};
+use std::time::Duration;
 
-use keylane::{Consumer, Message, listen};
+use keylane::{Consumer, FailurePolicy, Message, Outcome, Output, listen};
 use keylane_harness::faults::{Fault, Protocol, Proxy, Target};
-use keylane_kafka::{KafkaProducer, KafkaProducerBuilder, KafkaSource, Record};
+use keylane_kafka::{KafkaProducer, KafkaProducerBuilder, KafkaSource, KafkaSourceBuilder, Record};
 
 use super::limits::set_quota;
 use super::{STOP, Stage, is_deep, until};
@@ -178,6 +179,47 @@ fn a_member_that_was_cut_off_stores_nothing_after_its_successor() {
     for member in [cut_off, successor] {
         member.stop(STOP).unwrap();
     }
+}
+
+/// The member's outputs for step 1 wait in its producer, whose timeout would outlast the cut.
+#[test]
+fn a_member_that_was_cut_off_stores_no_output_after_its_successor_at_least_once() {
+    let Some(copying) = Copying::new() else { return };
+    let topic = &copying.stage.broker.topic;
+    let source = KafkaSource::builder(copying.proxy.addresses()[0].to_string(), topic);
+    let source = source.subscribe([topic]).set("session.timeout.ms", "3000");
+    let source = source.set("message.timeout.ms", "150000").set(LOOKS_SOON.0, LOOKS_SOON.1);
+    let start = |source: KafkaSourceBuilder, allowed: &Arc<AtomicU32>| {
+        let allowed = Arc::clone(allowed);
+        let outputs = copying.outputs.topic.clone();
+        let listener = listen::handler(move |input: &Message| {
+            match u32::from(input.payload().unwrap()[0]) <= allowed.load(Ordering::SeqCst) {
+                true => Outcome::DoneWith(vec![Output::copy_of(&outputs, input)]),
+                false => Outcome::Retry,
+            }
+        });
+        let delay = Duration::from_millis(20);
+        let policy = FailurePolicy::default().backoff(delay, delay);
+        Consumer::builder(source.build().unwrap()).failure(policy).start(listener).unwrap()
+    };
+    let allowed = Arc::new(AtomicU32::new(0));
+    let cut_off = start(source, &allowed);
+    wait_for("step 0 is committed", || copying.stage.progress(1)[0].0 == Some(KEYS.into()));
+    copying.proxy.inject(Target::Cluster, Fault::Disconnect);
+    allowed.store(1, Ordering::SeqCst);
+    let successor = start(copying.stage.broker.source(), &Arc::new(AtomicU32::new(u32::MAX)));
+    copying.stage.until_committed(1);
+    successor.stop(STOP).unwrap();
+    copying.proxy.heal();
+    // Its next output would follow any that its producer still has.
+    let producer = copying.outputs.producer();
+    producer.send(Record::to(topic).key(&[KEYS]).payload(&[0])).unwrap();
+    copying.stage.until_committed(1);
+    cut_off.stop(STOP).unwrap();
+    let mut stored = copying.stored(&producer);
+    assert_eq!(stored.remove(&KEYS).unwrap().last(), Some(&0));
+    assert_eq!(stored.len(), usize::from(KEYS));
+    assert!(stored.values().all(|steps| steps.ends_with(&[1, 2])), "{stored:?}");
 }
 
 #[test]

@@ -14,8 +14,8 @@ use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::outputs::{self, Declined};
 use crate::text::{capped, error_chain};
 
-const NO_OUTPUTS: &str = "the listener has returned outputs, but the source stores none; Kafka \
-    needs `enable_outputs`, or in a service the setting kafka.enable_outputs";
+const NO_OUTPUTS: &str = "the listener has returned outputs, but the source stores none; in a \
+    test, wrap the source with the test kit's `MemoryOutputs`";
 
 /// A listener's result for one message, before its outputs are buffered.
 #[derive(Debug)]

@@ -10,7 +10,7 @@ use super::routes::peek;
 use super::transport::{Content, Incomplete, Needed};
 
 const TOPIC: &str = "reply_topic";
-const ENABLE_OUTPUTS: &str = "kafka.enable_outputs";
+const EXACTLY_ONCE: &str = "kafka.exactly_once";
 const BYTES_MAX: &str = "reply_bytes_max";
 /// The default size limit of a reply. It leaves room for the key and headers within the producer's
 /// default `message.max.bytes`.
@@ -38,7 +38,7 @@ impl Replies {
         let is_other_source = peek::<String>(settings, "log.folder")?.is_some()
             || peek::<Vec<String>>(settings, "rocketmq.servers")?.is_some();
         if !is_other_source {
-            *settings = std::mem::take(settings).set_default(ENABLE_OUTPUTS, true);
+            *settings = std::mem::take(settings).set_default(EXACTLY_ONCE, true);
         }
         Ok(Some(Self {
             topic,
@@ -130,8 +130,6 @@ fn unsupported(settings: &Settings) -> Result<Option<&'static str>, Error> {
         Some("conflicts with batch, whose response is for several messages")
     } else if peek::<Mode>(settings, "mode")?.is_some_and(|mode| mode != Mode::KeySharded) {
         Some("needs the default mode, which keeps order per key")
-    } else if peek::<bool>(settings, ENABLE_OUTPUTS)? == Some(false) {
-        Some("conflicts with kafka.enable_outputs = false")
     } else {
         None
     })

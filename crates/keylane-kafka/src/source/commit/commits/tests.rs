@@ -14,7 +14,9 @@ fn back_to_back_commits_keep_to_the_rate_of_event_hubs() {
     cluster.create_topic("t", 1, 1).unwrap();
     let builder = KafkaSource::builder(cluster.bootstrap_servers(), "g").assign([("t", 0)]);
     let options = Options { commit_pause: COMMIT_PAUSE, ..builder.options().unwrap() };
-    let mut source = KafkaSource::open(&builder.client_config(), options, None, None).unwrap();
+    let producer = crate::KafkaProducer::builder("localhost:1");
+    let outputs = crate::config::OutputSettings { producer, exactly_once: None };
+    let mut source = KafkaSource::open(&builder.client_config(), options, None, outputs).unwrap();
     let (start, limits) = (Instant::now(), FetchLimits::new(1, 1));
     let (mut stored_at, mut events) = (Vec::new(), Vec::new());
     while stored_at.len() < 6 {
@@ -68,7 +70,7 @@ fn a_commit_that_becomes_overdue_during_a_reassignment_is_reported_after_it() {
 fn a_subscriber_without_a_generation_starts_no_transaction() {
     let cluster = MockCluster::new(1).unwrap();
     let builder = KafkaSource::builder(cluster.bootstrap_servers(), "g").subscribe(["t"]);
-    let mut source = builder.enable_outputs().build().unwrap();
+    let mut source = builder.exactly_once().build().unwrap();
     let queue = QueueId::new("t", 0);
     source.queues.insert(queue);
     source.queues.get_mut(queue).unwrap().phase = Phase::Open;

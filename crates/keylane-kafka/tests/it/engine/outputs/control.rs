@@ -6,7 +6,7 @@ use keylane::{Consumer, Event, Message, SeekTo, StartFrom, listen};
 use keylane_kafka::KafkaProducer;
 use rdkafka::producer::{BaseRecord, Producer};
 
-use super::{ANSWER, Flow, PARTITIONS, STOP, copy};
+use super::{ANSWER, Flow, Guarantee, PARTITIONS, STOP, copy};
 use crate::member::position;
 use crate::observed::{Shared, events, wait_for};
 
@@ -57,7 +57,7 @@ impl Flow {
 
 #[test]
 fn consuming_to_the_end_passes_markers_and_empty_partitions() {
-    let Some(flow) = Flow::new("to-the-end") else { return };
+    let Some(flow) = Flow::new("to-the-end", Guarantee::ExactlyOnce) else { return };
     assert_eq!(flow.copy_to_end(StartFrom::Earliest), 0);
     flow.transact(0, 0..300, true);
     flow.transact(1, 0..5, false);
@@ -71,7 +71,7 @@ fn consuming_to_the_end_passes_markers_and_empty_partitions() {
 #[test]
 fn consuming_to_the_end_stops_if_nothing_follows_the_start() {
     for from in [StartFrom::Earliest, StartFrom::Latest] {
-        let Some(flow) = Flow::new("nothing-left") else { return };
+        let Some(flow) = Flow::new("nothing-left", Guarantee::ExactlyOnce) else { return };
         flow.transact(0, 0..5, true);
         flow.stage.broker.delete_before(0, 6);
         assert_eq!(flow.copy_to_end(from), 0);
@@ -80,7 +80,7 @@ fn consuming_to_the_end_stops_if_nothing_follows_the_start() {
 
 #[test]
 fn seeks_replay_exactly_their_range_and_a_pause_duplicates_no_output() {
-    let Some(flow) = Flow::new("control") else { return };
+    let Some(flow) = Flow::new("control", Guarantee::ExactlyOnce) else { return };
     let (queue, empty) = (flow.stage.broker.queue(0), flow.stage.broker.queue(3));
     flow.transact(0, 0..10, true);
     let (consumer, events) = flow.copier(StartFrom::Earliest, false);

@@ -1,14 +1,17 @@
 //! An output that the broker never accepts fails its own message, and blocks only that key.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use keylane::{Consumer, Event, FailurePolicy, Outcome, listen};
+use keylane::{Consumer, Event, Exhausted, FailurePolicy, Outcome, listen};
+use keylane_harness::workload::Prng;
+use keylane_kafka::Record;
 use keylane_source::{Message, Output};
 use rdkafka::admin::{AdminOptions, AlterConfig, ResourceSpecifier};
 
-use super::{Filler, Flow, KEYS, PARTITIONS, STOP, copy, until};
+use super::{Filler, Flow, Guarantee, KEYS, PARTITIONS, STOP, copy, until};
 use crate::observed::{events, wait_for};
 use crate::real_broker::block_on;
 
@@ -16,6 +19,15 @@ const BLOCKED: &[u8] = b"key-7";
 const MESSAGES_PER_KEY: u64 = 20;
 /// It is also below the size of a batch of ordinary outputs.
 const SMALL_LIMIT: (&str, &str) = ("max.message.bytes", "70000");
+
+with_each_guarantee!(
+    an_output_above_its_topics_limit_blocks_only_its_key_until_the_limit_is_raised,
+    an_output_without_a_key_for_a_compacted_topic_blocks_only_its_message,
+    an_output_from_the_far_future_blocks_only_its_message,
+    an_output_for_a_missing_topic_blocks_only_its_key,
+    batches_above_the_topics_limit_fail_no_message,
+    an_incompressible_output_fails_no_larger_text,
+);
 
 impl Flow {
     /// Copies a backlog, except that `flawed` makes the outputs of one key. That key's message must
@@ -39,7 +51,7 @@ impl Flow {
         let source = self.patient_source().set("allow.auto.create.topics", "false");
         let backoff = Duration::from_millis(200);
         let (observer, events) = events();
-        let consumer = Consumer::builder(source.enable_outputs().build().unwrap())
+        let consumer = Consumer::builder(source.build().unwrap())
             .shards(4)
             .failure(FailurePolicy::default().backoff(backoff, backoff))
             .observer(observer)
@@ -52,8 +64,9 @@ impl Flow {
         until("the other keys' outputs are stored", || {
             let stored = self.read(&self.outputs.topic);
             assert!(stored.iter().all(|(key, _)| key.as_bytes() != BLOCKED));
-            let is_complete = stored.len() as u64 == (KEYS - 1) * MESSAGES_PER_KEY;
-            is_complete.then_some(()).ok_or_else(|| format!("{} outputs", stored.len()))
+            let count = HashSet::<_>::from_iter(&stored).len() as u64;
+            let seen = || format!("{count} outputs; {:?}", consumer.blocked_keys(None, 9));
+            (count == (KEYS - 1) * MESSAGES_PER_KEY).then_some(()).ok_or_else(seen)
         });
         repair();
         self.verdict(filler.sent);
@@ -73,9 +86,12 @@ impl Flow {
     }
 }
 
-#[test]
-fn an_output_above_its_topics_limit_blocks_only_its_key_until_the_limit_is_raised() {
-    let Some(flow) = Flow::with_output_settings("topic-limit", &[SMALL_LIMIT]) else { return };
+fn an_output_above_its_topics_limit_blocks_only_its_key_until_the_limit_is_raised(
+    guarantee: Guarantee,
+) {
+    let Some(flow) = Flow::with_output_settings("topic-limit", guarantee, &[SMALL_LIMIT]) else {
+        return;
+    };
     let topic = flow.outputs.topic.clone();
     // Each of these outputs has another size. Leading zeros leave its number unchanged.
     let padded = move |message: &Message| {
@@ -91,35 +107,69 @@ fn an_output_above_its_topics_limit_blocks_only_its_key_until_the_limit_is_raise
     });
 }
 
-#[test]
-fn an_output_without_a_key_for_a_compacted_topic_blocks_only_its_message() {
+fn an_output_without_a_key_for_a_compacted_topic_blocks_only_its_message(guarantee: Guarantee) {
     let settings = [("cleanup.policy", "compact")];
-    let Some(flow) = Flow::with_output_settings("compacted", &settings) else { return };
+    let Some(flow) = Flow::with_output_settings("compacted", guarantee, &settings) else { return };
     flow.blocks_one_key_until_it_copies(Output::to(&flow.outputs.topic), "needs a key");
 }
 
-#[test]
-fn an_output_for_a_missing_topic_blocks_only_its_key() {
-    let Some(flow) = Flow::new("missing") else { return };
+/// A broker's default allows an hour.
+fn an_output_from_the_far_future_blocks_only_its_message(guarantee: Guarantee) {
+    let Some(flow) = Flow::new("future", guarantee) else { return };
+    let in_2100 = Output::to(&flow.outputs.topic).with_timestamp_ms(4_102_444_800_000);
+    flow.blocks_one_key_until_it_copies(in_2100.with_key(BLOCKED), "too far in the future");
+}
+
+fn an_output_for_a_missing_topic_blocks_only_its_key(guarantee: Guarantee) {
+    let Some(flow) = Flow::new("missing", guarantee) else { return };
     let missing = Output::to(format!("{}-missing", flow.outputs.topic));
     flow.blocks_one_key_until_it_copies(missing, "Unknown topic");
 }
 
 /// The opposite case: no output is to blame, so none may fail.
-#[test]
-fn batches_above_the_topics_limit_fail_no_message() {
+fn batches_above_the_topics_limit_fail_no_message(guarantee: Guarantee) {
     let settings = [("max.message.bytes", "20000")];
-    let Some(flow) = Flow::with_output_settings("batch-limit", &settings) else { return };
+    let Some(flow) = Flow::with_output_settings("batch-limit", guarantee, &settings) else {
+        return;
+    };
     let mut filler = Filler::new(&flow.stage, PARTITIONS, KEYS);
     for _ in 0..KEYS * MESSAGES_PER_KEY {
         filler.send();
     }
     filler.flush();
-    let source = flow.patient_source().set("linger.ms", "500").enable_outputs();
+    let source = flow.patient_source().set("linger.ms", "500");
     let topic = flow.outputs.topic.clone();
     let listener = listen::each(move |message: &Message, _| Ok(copy(message, &topic)));
     let consumer = Consumer::builder(source.build().unwrap()).shards(4).start(listener).unwrap();
     flow.verdict(filler.sent);
     assert_eq!(consumer.metrics().succeeded, filler.sent, "a message was redelivered");
     consumer.stop(STOP).unwrap();
+}
+
+/// A topic's limit applies after compression. The last text has the key of the refused output.
+fn an_incompressible_output_fails_no_larger_text(guarantee: Guarantee) {
+    let Some(flow) = Flow::with_output_settings("lz4", guarantee, &[SMALL_LIMIT]) else { return };
+    let producer = flow.stage.broker.producer();
+    for key in (0..16).chain([0]) {
+        producer.send(Record::to(&flow.stage.broker.topic).partition(0).key(&[key])).unwrap();
+    }
+    let mut random = Prng::new(1);
+    let noise: Vec<_> = (0..10_000).flat_map(|_| random.next_u64().to_le_bytes()).collect();
+    let topic = flow.outputs.topic.clone();
+    let listener = listen::handler(move |message: &Message| {
+        let payload = match message.offset().get() {
+            0 => noise.clone(),
+            _ => b"text ".repeat(40_000),
+        };
+        Outcome::DoneWith(vec![Output::copy_of(&topic, message).with_payload(payload)])
+    });
+    let source = flow.patient_source().set("compression.type", "lz4").build().unwrap();
+    let policy = FailurePolicy::default().attempts_max(1).then(Exhausted::Skip);
+    let consumer = Consumer::builder(source).failure(policy).start(listener).unwrap();
+    flow.stage.until_committed(PARTITIONS);
+    assert_eq!(consumer.metrics().skipped, 1);
+    consumer.stop(STOP).unwrap();
+    let stored = flow.messages(&flow.outputs.topic);
+    assert!(stored.iter().all(|output| output.payload().unwrap().starts_with(b"text")));
+    assert_eq!(stored.iter().map(Message::key).collect::<HashSet<_>>().len(), 16);
 }

@@ -1,11 +1,12 @@
 //! A failing key has a tenth of a partition, more gaps than commit metadata can list by offset.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
-use keylane::{Consumer, Message, Outcome, listen};
+use keylane::{Consumer, Message, Outcome, Output, listen};
 use keylane_kafka::{KafkaProducer, KafkaSource, KafkaSourceBuilder, Record};
 
-use super::{Flow, PARTITIONS, STOP, copy, until};
+use super::{Flow, Guarantee, PARTITIONS, STOP, copy, until};
 use crate::member::Member;
 use crate::observed::Shared;
 
@@ -62,7 +63,7 @@ fn expect_outputs(reader: &mut Member, expected: usize) {
 
 #[test]
 fn a_failing_key_delays_no_other_output_and_a_restart_repeats_nothing() {
-    let Some(flow) = Flow::new("stuck-key") else { return };
+    let Some(flow) = Flow::new("stuck-key", Guarantee::ExactlyOnce) else { return };
     flow.fill(1, 0..50_000);
     let (first, _) = flow.start("a", true, true);
     expect_outputs(&mut Member::new(flow.output_reader()), 45_000);
@@ -71,4 +72,35 @@ fn a_failing_key_delays_no_other_output_and_a_restart_repeats_nothing() {
     flow.verdict(50_000);
     second.stop(STOP).unwrap();
     assert_eq!(*finished.lock(), Vec::from_iter((0..50_000).step_by(10)));
+}
+
+/// The stuck keys exceed the room in the commit metadata, on which only transactions depend.
+#[test]
+fn thousands_of_refused_outputs_delay_no_other_output_at_least_once() {
+    const KEYS: u32 = 30_000;
+    let settings = [("cleanup.policy", "compact")];
+    let flow = Flow::with_output_settings("many-refused", Guarantee::AtLeastOnce, &settings);
+    let Some(flow) = flow else { return };
+    let sent = flow.stage.broker.producer().send_all(|bulk| {
+        for number in (0..KEYS).map(|number| number.to_string()) {
+            let record = Record::to(&flow.stage.broker.topic).partition(0).key(number.as_bytes());
+            bulk.push(record.payload(number.as_bytes()))?;
+        }
+        Ok(())
+    });
+    sent.unwrap();
+    let topic = flow.outputs.topic.clone();
+    let listener = listen::handler(move |message: &Message| match message.offset().get() % 10 {
+        0 => Outcome::DoneWith(vec![Output::to(&topic)]),
+        _ => copy(message, &topic),
+    });
+    let source = flow.patient_source().build().unwrap();
+    let consumer = Consumer::builder(source).shards(2).start(listener).unwrap();
+    let mut reader = Member::new(flow.output_reader());
+    until("the other outputs are readable", || {
+        reader.poll(super::super::LOOK);
+        let keys: HashSet<_> = reader.messages.values().flatten().map(Message::key).collect();
+        (keys.len() == 27_000).then_some(()).ok_or_else(|| keys.len().to_string())
+    });
+    consumer.stop(STOP).unwrap();
 }

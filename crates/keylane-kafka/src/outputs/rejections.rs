@@ -1,5 +1,5 @@
-//! What the transaction thread has learnt about outputs that cannot be stored. The engine checks
-//! each new output against it, so that only the message with such an output fails.
+//! What the sending thread has learnt about outputs that cannot be stored. The engine checks each
+//! new output against it, so that only the message with such an output fails.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,37 +7,21 @@ use std::time::{Duration, Instant};
 
 use keylane_source::{Output, OutputCheck};
 use parking_lot::RwLock;
-use rdkafka::types::RDKafkaRespErr;
 
 use super::destinations::{GRACE, Partitions, RECHECK_EVERY, check, check_name};
-use crate::native::Code;
+use super::flaw::Verdict;
 
-/// How long a refused probe counts. Probing again interrupts all outputs for a moment.
-const FLAW_VALID_FOR: Duration = Duration::from_secs(10);
+/// How long a verdict counts before it is checked again. With transactions, that check interrupts
+/// all outputs for a moment.
+const VERDICT_VALID_FOR: Duration = Duration::from_secs(10);
 
-/// Why a topic refuses an output each time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Flaw {
-    TooLarge,
-    /// A compacted topic needs keys.
-    NoKey,
-}
-
-impl Flaw {
-    /// Returns the flaw that one message of a batch may have, if the batch has failed with `code`.
-    pub(crate) fn of(code: Code) -> Option<Self> {
-        let flaws = [
-            (RDKafkaRespErr::RD_KAFKA_RESP_ERR_MSG_SIZE_TOO_LARGE, Self::TooLarge),
-            (RDKafkaRespErr::RD_KAFKA_RESP_ERR_RECORD_LIST_TOO_LARGE, Self::TooLarge),
-            (RDKafkaRespErr::RD_KAFKA_RESP_ERR_INVALID_RECORD, Self::NoKey),
-        ];
-        flaws.into_iter().find(|(known, _)| Code::from(*known) == code).map(|(_, flaw)| flaw)
-    }
-}
+/// The most verdicts for one topic. Each keeps an output in memory, and is compared with every new
+/// output for the topic.
+const VERDICTS_MAX: usize = 64;
 
 /// The topics with a known problem.
 #[derive(Debug, Default)]
-pub(super) struct Rejections {
+pub(crate) struct Rejections {
     topics: RwLock<BTreeMap<String, Problems>>,
     /// Whether `topics` has an entry. It saves every shard a contended lock per output.
     has_problems: AtomicBool,
@@ -46,7 +30,8 @@ pub(super) struct Rejections {
 #[derive(Debug, Default)]
 struct Problems {
     missing: Option<Missing>,
-    flaws: BTreeMap<Flaw, Refused>,
+    /// The least recently confirmed one is first.
+    verdicts: Vec<Confirmed>,
 }
 
 /// A topic is missing, or lacks a partition.
@@ -57,34 +42,21 @@ pub(super) struct Missing {
     pub(super) is_confirmed: bool,
 }
 
-/// The smallest output that a topic has refused for a flaw.
 #[derive(Debug)]
-struct Refused {
-    sample: Output,
+struct Confirmed {
+    verdict: Verdict,
     at: Instant,
-    /// Whether a message waits for the sample to be probed again.
+    /// Whether a message waits for the verdict to be checked again.
     is_due: AtomicBool,
 }
 
 impl Problems {
-    fn flaw_of(&self, output: &Output) -> Option<(Flaw, &Refused)> {
-        let mut flaws = self.flaws.iter().map(|(flaw, refused)| (*flaw, refused));
-        flaws.find(|(flaw, refused)| match flaw {
-            Flaw::TooLarge => output.size() >= refused.sample.size(),
-            Flaw::NoKey => output.key().is_none(),
-        })
+    fn verdict_on(&self, output: &Output) -> Option<&Confirmed> {
+        self.verdicts.iter().rev().find(|confirmed| confirmed.verdict.covers(output))
     }
 
     fn check_flaws(&self, output: &Output) -> Result<(), String> {
-        let topic = output.topic();
-        match self.flaw_of(output) {
-            None => Ok(()),
-            Some((Flaw::TooLarge, _)) => Err(format!(
-                "an output of {} bytes is too large for the max.message.bytes of {topic:?}",
-                output.size()
-            )),
-            Some((Flaw::NoKey, _)) => Err(format!("output topic {topic:?} needs a key")),
-        }
+        self.verdict_on(output).map_or(Ok(()), |confirmed| Err(confirmed.verdict.describe(output)))
     }
 
     fn retry_after(&self, output: &Output, now: Instant) -> Option<Duration> {
@@ -93,44 +65,56 @@ impl Problems {
         {
             return (!missing.is_confirmed).then_some(GRACE / 2);
         }
-        let (_, refused) = self.flaw_of(output)?;
-        if now < refused.at + FLAW_VALID_FOR {
+        let confirmed = self.verdict_on(output)?;
+        if now < confirmed.at + VERDICT_VALID_FOR {
             return None;
         }
-        refused.is_due.store(true, Ordering::Relaxed);
+        confirmed.is_due.store(true, Ordering::Relaxed);
         Some(RECHECK_EVERY * 2)
     }
 }
 
 impl Rejections {
+    pub(super) fn is_empty(&self) -> bool {
+        !self.has_problems.load(Ordering::Acquire)
+    }
+
     pub(super) fn set_missing(&self, topic: &str, missing: Option<Missing>) {
         self.update(topic, |problems| problems.missing = missing);
     }
 
-    /// Rejects `sample`, and the other outputs for its topic that share its flaw.
-    pub(super) fn add_flaw(&self, flaw: Flaw, sample: &Output, now: Instant) {
-        let refused = Refused { sample: sample.clone(), at: now, is_due: AtomicBool::new(false) };
-        self.update(sample.topic(), |problems| _ = problems.flaws.insert(flaw, refused));
+    /// Rejects the outputs that a new or confirmed verdict covers.
+    pub(crate) fn add(&self, verdict: Verdict, now: Instant) {
+        let topic = verdict.sample().topic().to_owned();
+        self.update(&topic, |problems| {
+            problems.verdicts.retain(|known| known.verdict != verdict);
+            if problems.verdicts.len() == VERDICTS_MAX {
+                problems.verdicts.remove(0);
+            }
+            problems.verdicts.push(Confirmed { verdict, at: now, is_due: AtomicBool::new(false) });
+        });
     }
 
-    pub(super) fn remove_flaw(&self, flaw: Flaw, topic: &str) {
-        self.update(topic, |problems| _ = problems.flaws.remove(&flaw));
+    pub(crate) fn remove(&self, verdict: &Verdict) {
+        self.update(verdict.sample().topic(), |problems| {
+            problems.verdicts.retain(|known| known.verdict != *verdict);
+        });
     }
 
-    /// Returns the samples that have to be probed again.
-    pub(super) fn take_due_flaws(&self) -> Vec<(Flaw, Output)> {
+    /// Returns the verdicts that have to be checked again.
+    pub(crate) fn take_due(&self) -> Vec<Verdict> {
         let mut due = Vec::new();
-        for (flaw, refused) in self.topics.read().values().flat_map(|problems| &problems.flaws) {
-            if refused.is_due.swap(false, Ordering::Relaxed) {
-                due.push((*flaw, refused.sample.clone()));
+        for confirmed in self.topics.read().values().flat_map(|problems| &problems.verdicts) {
+            if confirmed.is_due.swap(false, Ordering::Relaxed) {
+                due.push(confirmed.verdict.clone());
             }
         }
         due
     }
 
     /// Fails if one of the outputs has a known flaw.
-    pub(super) fn check_flaws(&self, outputs: &[Output]) -> Result<(), String> {
-        if !self.has_problems.load(Ordering::Acquire) {
+    pub(crate) fn check_flaws(&self, outputs: &[Output]) -> Result<(), String> {
+        if self.is_empty() {
             return Ok(());
         }
         let topics = self.topics.read();
@@ -143,14 +127,14 @@ impl Rejections {
         let mut topics = self.topics.write();
         let problems = topics.entry(topic.to_owned()).or_default();
         change(problems);
-        if problems.missing.is_none() && problems.flaws.is_empty() {
+        if problems.missing.is_none() && problems.verdicts.is_empty() {
             topics.remove(topic);
         }
         self.has_problems.store(!topics.is_empty(), Ordering::Release);
     }
 
     fn inspect<T>(&self, topic: &str, read: impl FnOnce(&Problems) -> T) -> Option<T> {
-        if !self.has_problems.load(Ordering::Acquire) {
+        if self.is_empty() {
             return None;
         }
         self.topics.read().get(topic).map(read)
@@ -176,6 +160,7 @@ impl OutputCheck for Rejections {
 
 #[cfg(test)]
 mod tests {
+    use super::super::flaw::tests::too_large;
     use super::*;
 
     fn sized(topic: &str, bytes: usize) -> Output {
@@ -198,35 +183,32 @@ mod tests {
     }
 
     #[test]
-    fn a_flaw_rejects_only_the_outputs_that_share_it() {
+    fn a_verdict_rejects_outputs_of_its_topic_until_it_is_removed() {
         let rejections = Rejections::default();
-        rejections.add_flaw(Flaw::TooLarge, &sized("small", 100), Instant::now());
-        rejections.add_flaw(Flaw::NoKey, &sized("compacted", 1), Instant::now());
-        for (output, is_accepted) in [
-            (sized("small", 99), true),
-            (sized("small", 100), false),
-            (sized("other", 100), true),
-            (sized("compacted", 100).with_key(""), true),
-            (sized("compacted", 0), false),
-        ] {
+        let verdict = too_large(sized("small", 100));
+        rejections.add(verdict.clone(), Instant::now());
+        for (output, is_accepted) in
+            [(sized("small", 99), true), (sized("small", 100), false), (sized("other", 100), true)]
+        {
             assert_eq!(rejections.check(&output).is_ok(), is_accepted, "{output:?}");
         }
-        rejections.remove_flaw(Flaw::TooLarge, "small");
+        rejections.remove(&verdict);
         assert_eq!(rejections.check(&sized("small", 100)), Ok(()));
     }
 
     #[test]
-    fn an_old_flaw_is_probed_again_only_for_a_message_that_waits() {
+    fn an_old_verdict_is_checked_again_only_for_a_message_that_waits() {
         let rejections = Rejections::default();
         let start = Instant::now();
-        rejections.add_flaw(Flaw::TooLarge, &sized("t", 100), start);
+        let verdict = too_large(sized("t", 100));
+        rejections.add(verdict.clone(), start);
         let waits = |bytes, age| {
             rejections.topics.read()["t"].retry_after(&sized("t", bytes), start + age).is_some()
         };
-        assert!(!waits(200, FLAW_VALID_FOR / 2) && !waits(99, FLAW_VALID_FOR));
-        assert_eq!(rejections.take_due_flaws(), []);
-        assert!(waits(200, FLAW_VALID_FOR));
-        assert_eq!(rejections.take_due_flaws(), [(Flaw::TooLarge, sized("t", 100))]);
-        assert_eq!(rejections.take_due_flaws(), []);
+        assert!(!waits(200, VERDICT_VALID_FOR / 2) && !waits(99, VERDICT_VALID_FOR));
+        assert_eq!(rejections.take_due(), []);
+        assert!(waits(200, VERDICT_VALID_FOR));
+        assert_eq!(rejections.take_due(), [verdict]);
+        assert_eq!(rejections.take_due(), []);
     }
 }

@@ -1,16 +1,16 @@
-//! Verifies the topics and partitions of outputs before they enter a transaction.
+//! Verifies the topics and partitions of outputs before they are sent.
 //!
-//! librdkafka would hold an output for a missing topic until the transaction times out, together
-//! with all other outputs. With this check, only the commit that contains the output fails, and
-//! only once. After that, the engine checks each new output against the topics with a known
-//! problem. A message whose output goes to such a topic is postponed at first. Once the problem has
-//! lasted for [`GRACE`], the message fails instead.
+//! librdkafka would hold an output for a missing topic for seconds, and then fail the outputs
+//! around it too. With this check, only the batch or commit that contains the output fails, and only
+//! once. After that, the engine checks each new output against the topics with a known problem. A
+//! message whose output goes to such a topic is postponed at first. Once the problem has lasted for
+//! [`GRACE`], the message fails instead.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use keylane_source::Output;
+use keylane_source::{Output, QueueId};
 
 use super::rejections::{Missing, Rejections};
 use crate::acl;
@@ -22,8 +22,8 @@ use crate::producer::KafkaProducer;
 const CREATION_WAIT: Duration = Duration::from_secs(1);
 /// How long metadata may take to reach every broker.
 pub(super) const GRACE: Duration = Duration::from_secs(5);
-pub(super) const RECHECK_EVERY: Duration = Duration::from_millis(500);
-const METADATA_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const RECHECK_EVERY: Duration = Duration::from_millis(500);
+pub(super) const METADATA_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A topic's number of partitions, or why it cannot be written to.
 pub(super) type Partitions = Result<u32, Code>;
@@ -37,7 +37,7 @@ struct Suspect {
 }
 
 #[derive(Default)]
-pub(super) struct Destinations {
+pub(crate) struct Destinations {
     known: HashMap<String, Partitions>,
     suspects: HashMap<String, Suspect>,
     /// When a metadata request last timed out. No request is sent for a short time afterwards, so
@@ -47,13 +47,13 @@ pub(super) struct Destinations {
 }
 
 impl Destinations {
-    pub(super) fn new(rejections: Arc<Rejections>) -> Self {
+    pub(crate) fn new(rejections: Arc<Rejections>) -> Self {
         Self { rejections, ..Self::default() }
     }
 
     /// Checks that each output's topic and partition exist. If no metadata response arrives, the
-    /// outputs are accepted, and the transaction itself reports the outage.
-    pub(super) fn verify(
+    /// outputs are accepted, and sending them reports the outage.
+    pub(crate) fn verify(
         &mut self,
         producer: &KafkaProducer,
         outputs: &[Output],
@@ -91,14 +91,34 @@ impl Destinations {
         Ok(())
     }
 
+    /// Returns the number of partitions of a topic that was just verified.
+    pub(super) fn partitions(&self, topic: &str) -> Result<u32, String> {
+        let found = self.known.get(topic).and_then(|found| found.ok()).filter(|count| *count > 0);
+        found.ok_or_else(|| format!("look up output topic {topic:?}: no response"))
+    }
+
+    /// Selects a partition for each verified output that has neither a key nor a partition. They all
+    /// get the same one, which keeps the order of `input`, their messages' queue.
+    pub(crate) fn place_keyless(
+        &self,
+        outputs: &mut [Output],
+        input: QueueId,
+    ) -> Result<(), String> {
+        for output in outputs.iter_mut().filter(|output| is_unplaced(output)) {
+            let partition = input.index() % self.partitions(output.topic())?;
+            *output = output.clone().with_partition(partition);
+        }
+        Ok(())
+    }
+
     /// Forgets which topics were verified. After a failed output, any of them may have been
     /// deleted.
-    pub(super) fn forget_verified(&mut self) {
+    pub(crate) fn forget_verified(&mut self) {
         self.known.retain(|topic, _| self.suspects.contains_key(topic));
     }
 
     /// Looks up the missing topic or partition that was checked least recently, if a check is due.
-    pub(super) fn recheck(&mut self, producer: &KafkaProducer) {
+    pub(crate) fn recheck(&mut self, producer: &KafkaProducer) {
         let due =
             self.suspects.iter_mut().filter(|(_, it)| it.checked_at.elapsed() >= RECHECK_EVERY);
         let Some((topic, suspect)) = due.min_by_key(|(_, it)| it.checked_at) else { return };
@@ -114,6 +134,11 @@ impl Destinations {
         }
         self.known.insert(topic, found);
     }
+}
+
+/// Returns whether librdkafka would select a random partition for the output.
+pub(crate) fn is_unplaced(output: &Output) -> bool {
+    output.key().is_none() && output.partition().is_none()
 }
 
 fn await_topic(producer: &KafkaProducer, topic: &str, since: Instant) -> Option<Partitions> {
