@@ -17,6 +17,7 @@ pub(super) const KAFKA: Labels = &[
     ("lingering", "`send`, with `linger.ms=5`"),
     ("send", "`send`"),
     ("async", "`send_async`"),
+    ("transactions", "outputs, exactly once"),
     OUTPUTS,
 ];
 
@@ -28,11 +29,18 @@ pub(super) const ROCKETMQ: Labels = &[
     OUTPUTS,
 ];
 
+/// Splits the output into its table of rates and its table of delays.
+fn tables(output: &str) -> (&str, &str) {
+    output
+        .split_once("\n\n| way | round trip")
+        .map_or((output, ""), |(rates, _)| output.split_at(rates.len()))
+}
+
 /// Returns the rows, each with the ratio of the outputs' rate to its own.
 pub(super) fn table(output: &str, labels: Labels) -> Ended<String> {
     let header =
         "| way | call ms | msg/s | CPU µs per message | checked | repeats | msg/s by round";
-    let rows = rows::read(output, header)?;
+    let rows = rows::read(tables(output).0, header)?;
     let mut table = String::new();
     for row in &rows {
         // The page states that there were three windows, and no repeats.
@@ -54,14 +62,18 @@ pub(super) fn table(output: &str, labels: Labels) -> Ended<String> {
     Ok(table)
 }
 
-/// Returns the row with a broker's delays.
-pub(super) fn delay(broker: &str, output: &str) -> Ended<String> {
-    let line = output.lines().find_map(|line| line.strip_prefix("delay of an output in ms:"));
-    let numbers = line.unwrap_or_default().split(' ').filter_map(|word| word.parse().ok());
-    let [p50, p99] = numbers.map(Figure::single).collect::<Vec<_>>()[..] else {
-        return Err(Failure::other(broker, "expected two delays"));
-    };
-    Ok(format!("| {broker} | {p50} | {p99} |\n"))
+/// Returns the rows with a broker's delays.
+pub(super) fn delays(broker: &str, output: &str, labels: Labels) -> Ended<String> {
+    let header = "| way | round trip ms | msg/s | p50 ms | p99 ms | other records/s";
+    let mut table = String::new();
+    for row in rows::read(tables(output).1, header)? {
+        let [p50, p99] = [row.number(3)?, row.number(4)?].map(Figure::single);
+        let records = row.number(5)?;
+        let load = format!("{} ms | {}", row.text(1), row.text(2));
+        let way = row.label(0, labels)?;
+        table += &format!("| {broker} | {load} | {way} | {p50} | {p99} | {records:.0} |\n");
+    }
+    Ok(table)
 }
 
 #[cfg(test)]
@@ -74,7 +86,8 @@ mod tests {
         | outputs | 0 | 300000 | 3.00 | 9 | 0 | 1 / 2 / 3 |\n\
         | bare | 1 | 60000 | 5.00 | 0 | 0 | 1 / 2 / 3 |\n\
         | outputs | 1 | 57000 | 14.00 | 9 | 0 | 1 / 2 / 3 |\n\
-        \ndelay of an output in ms: p50 51.2 p99 104.0\n";
+        \n| way | round trip ms | msg/s | p50 ms | p99 ms | other records/s |\n\
+        | outputs | 50 | 21 | 51.2 | 104.0 | 7.9 |\n";
 
     #[test]
     fn a_ratio_refers_to_the_outputs_with_the_same_call() {
@@ -84,6 +97,7 @@ mod tests {
             | 1 ms | **outputs** | 57,000 | 14.0 |  |\n";
         assert_eq!(table(OUTPUT, KAFKA).unwrap(), expected);
         assert!(table(&OUTPUT.replace("9 | 0", "9 | 1"), KAFKA).is_err());
-        assert_eq!(delay("Kafka", OUTPUT).unwrap(), "| Kafka | 51 | 100 |\n");
+        let expected = "| Kafka | 50 ms | 21 | **outputs** | 51 | 100 | 8 |\n";
+        assert_eq!(delays("Kafka", OUTPUT, KAFKA).unwrap(), expected);
     }
 }

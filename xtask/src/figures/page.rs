@@ -69,8 +69,8 @@ fn value(name: &str, reports: &Reports) -> Ended<String> {
         "outputs-kafka" => outputs::table(output(name), outputs::KAFKA),
         "outputs-rocketmq" => outputs::table(output(name), outputs::ROCKETMQ),
         "outputs-delay" => {
-            let kafka = outputs::delay("Kafka", output("outputs-kafka"))?;
-            Ok(kafka + &outputs::delay("RocketMQ", output("outputs-rocketmq"))?)
+            let kafka = outputs::delays("Kafka", output("outputs-kafka"), outputs::KAFKA)?;
+            Ok(kafka + &outputs::delays("RocketMQ", output("outputs-rocketmq"), outputs::ROCKETMQ)?)
         }
         "round-trip" | "round-trip-variants" => round_trip::table(output(name)),
         "round-trip-live" => round_trip::live(output("round-trip-variants")),

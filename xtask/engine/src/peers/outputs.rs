@@ -51,6 +51,8 @@ enum Way {
     Batches,
     /// A listener that returns outputs
     Outputs,
+    /// A listener that returns outputs, which Kafka stores exactly once
+    Transactions,
 }
 
 /// One row of the table.
@@ -86,6 +88,9 @@ trait Topics: Sync {
     /// Returns the sum of the offsets up to which the topic's queues can be read.
     fn readable(&self, topic: &str) -> Ended<u64>;
 
+    /// Returns how many records the broker has written to its internal topics.
+    fn internal_records(&self) -> Ended<u64>;
+
     /// Returns the group's committed offset in each queue, or zero.
     fn committed(&self, group: &str, topic: &str) -> Ended<Vec<u64>>;
 
@@ -117,8 +122,7 @@ pub(super) fn run(flags: &PeersFlags) -> Ended {
         text += &format!("| {} | {} | {} |\n", case.way.name(), case.work.as_millis(), row.cells());
     }
     if cases.iter().any(|case| case.way == Way::Outputs && case.work.is_zero()) {
-        let [p50, p99] = delay::measure(&bench)?;
-        text += &format!("\ndelay of an output in ms: p50 {p50:.1} p99 {p99:.1}\n");
+        text += &format!("\n{}", delay::table(&bench)?);
     }
     write(&text)
 }
@@ -177,7 +181,7 @@ impl Bench {
         windows: u32,
         row: &mut Row,
     ) -> Ended {
-        let mut copier = Copier::start(self, case, input)?;
+        let mut copier = Copier::start(self, case, &self.address, input)?;
         let warm_up = match case.way {
             Way::Java if !self.quick => Duration::from_secs(12),
             _ => Duration::from_millis(800),
@@ -202,14 +206,23 @@ impl Way {
 impl Case {
     fn all(broker: Broker) -> Vec<Self> {
         let without_work: &[_] = match broker {
-            Broker::Kafka => {
-                &[Way::Loop, Way::Java, Way::Lingering, Way::Send, Way::Async, Way::Outputs]
-            }
+            Broker::Kafka => &[
+                Way::Loop,
+                Way::Java,
+                Way::Lingering,
+                Way::Send,
+                Way::Async,
+                Way::Transactions,
+                Way::Outputs,
+            ],
             Broker::Rocketmq => &[Way::Batches, Way::Java, Way::Send, Way::Outputs],
         };
         let without_work = without_work.iter().map(|&way| Self { way, work: Duration::ZERO });
-        let with_work = [Way::Bare, Way::Java, Way::Send, Way::Outputs];
-        without_work.chain(with_work.map(|way| Self { way, work: WORK })).collect()
+        let with_work: &[_] = match broker {
+            Broker::Kafka => &[Way::Bare, Way::Java, Way::Send, Way::Transactions, Way::Outputs],
+            Broker::Rocketmq => &[Way::Bare, Way::Java, Way::Send, Way::Outputs],
+        };
+        without_work.chain(with_work.iter().copied().map(|way| Self { way, work: WORK })).collect()
     }
 
     /// Returns the name that `--cases` matches.

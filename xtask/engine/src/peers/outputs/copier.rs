@@ -54,7 +54,8 @@ impl CopierFlags {
         Duration::from_micros(self.work)
     }
 
-    /// Returns the listener of [`Way::Outputs`], which is the same for every broker.
+    /// Returns the listener of [`Way::Outputs`], which is the same for every broker. Like the other
+    /// ways, it copies only the key and the payload.
     pub(super) fn outputs(&self) -> impl IntoListener + use<> {
         let topic = self.output.clone();
         let work = self.work();
@@ -77,7 +78,8 @@ pub(super) struct Copier {
 }
 
 impl Copier {
-    pub(super) fn start(bench: &Bench, case: Case, input: &str) -> Ended<Self> {
+    /// Starts a copier that reaches the broker at `address`.
+    pub(super) fn start(bench: &Bench, case: Case, address: &str, input: &str) -> Ended<Self> {
         let failed = |error| Failure::other(format!("start {}", case.name()), error);
         let output = bench.topics.create()?;
         let group = unique_name("g");
@@ -89,7 +91,7 @@ impl Copier {
                 command
             }
         };
-        command.args([&bench.address, input, &group, &output]);
+        command.args([address, input, &group, &output]);
         command.args([THREADS.to_string(), case.work.as_micros().to_string()]);
         let process =
             command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().map_err(failed)?;
@@ -121,7 +123,7 @@ impl Copier {
         let check = std::mem::replace(&mut *check.lock(), Check::new());
         let broken = |violation| Failure::Broken(format!("{}: {violation}", self.case.name()));
         check.verdict(&committed).map_err(broken)?;
-        if bench.broker == Broker::Kafka && self.case.way == Way::Outputs && check.repeats() > 0 {
+        if self.case.way == Way::Transactions && check.repeats() > 0 {
             return Err(broken(format!("{} outputs are stored twice", check.repeats())));
         }
         bench.topics.delete(&self.output)?;

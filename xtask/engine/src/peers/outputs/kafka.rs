@@ -129,6 +129,19 @@ impl Topics for Kafka {
         Ok(offsets(&ends).into_iter().sum())
     }
 
+    fn internal_records(&self) -> Ended<u64> {
+        let all = self.observer.fetch_metadata(None, TIMEOUT).map_err(failed("list the topics"))?;
+        let mut list = TopicPartitionList::new();
+        for topic in all.topics().iter().filter(|topic| topic.name().starts_with("__")) {
+            for partition in topic.partitions() {
+                list.add_partition(topic.name(), partition.id());
+            }
+        }
+        list.set_all_offsets(Offset::End).map_err(failed("list the partitions"))?;
+        let ends = self.observer.offsets_for_times(list, TIMEOUT);
+        Ok(offsets(&ends.map_err(failed("look up the ends"))?).into_iter().sum())
+    }
+
     fn committed(&self, group: &str, topic: &str) -> Ended<Vec<u64>> {
         let mut config = client_config(&self.servers, group);
         // Do not wait for the transaction that a killed copier has left open.
@@ -166,19 +179,22 @@ pub(super) fn copy(flags: &CopierFlags) -> Result<(), BoxError> {
     let properties = std::env::var(PROPERTIES).unwrap_or_default();
     for (name, value) in properties.split(',').filter_map(|property| property.split_once('=')) {
         producer = producer.set(name, value);
-        if flags.way == Way::Outputs {
+        if matches!(flags.way, Way::Outputs | Way::Transactions) {
             source = source.set(name, value);
         }
     }
     if flags.way == Way::Lingering {
         producer = producer.set("linger.ms", "5");
     }
+    if flags.way == Way::Transactions {
+        source = source.exactly_once();
+    }
     let topic: &str = flags.output.clone().leak();
     let work = flags.work();
     let consumer = match flags.way {
         Way::Loop => return copy_in_a_loop(flags),
-        Way::Outputs => {
-            let builder = Consumer::builder(source.enable_outputs().build()?);
+        Way::Outputs | Way::Transactions => {
+            let builder = Consumer::builder(source.build()?);
             builder.shards(flags.threads).start(flags.outputs())?
         }
         Way::Send | Way::Lingering => {

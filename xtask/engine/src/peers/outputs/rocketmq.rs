@@ -88,6 +88,11 @@ impl Topics for RocketMq {
         Ok(sum)
     }
 
+    /// RocketMQ stores offsets in a table, and not in a topic.
+    fn internal_records(&self) -> Ended<u64> {
+        Ok(0)
+    }
+
     fn committed(&self, group: &str, topic: &str) -> Ended<Vec<u64>> {
         let committed = |queue| {
             let found = self.client.committed(group, queue).map_err(failed("look up a commit"))?;
