@@ -34,8 +34,7 @@ impl ConsumerBuilder {
     ///
     /// By default it waits as long as the group allows, or about 70 s if the group has no limit.
     /// With that default, running calls are awaited for at most
-    /// [`call_timeout`](Self::call_timeout). A call that has already [stalled](Self::stall_after)
-    /// gets only half a second.
+    /// [`call_timeout`](Self::call_timeout), if you have set it.
     ///
     /// This timeout is also the grace period of calls when their queue is paused, repositioned or
     /// lost. In those cases, the default is 10 s.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use keylane::status::Problem;
 use keylane::{
     Consumer, ConsumerBuilder, Context, Event, Handled, Listener, Message, Mode, Outcome,
     ProblemKind, QueueId, listen,
@@ -121,11 +122,29 @@ fn start_call(
 }
 
 #[test]
-fn by_default_a_revocation_does_not_wait_for_a_stalled_call_or_beyond_the_call_timeout() {
+fn by_default_a_revocation_waits_for_a_stalled_call() {
+    let rig = Rig::with_queues(1);
+    let (consumer, latch) = start_call(&rig, |builder| builder.stall_after(20 * MS));
+    rig.events.wait_for("the stall", |it| matches!(it, Event::Stalled { .. }));
+    rig.script.begin_revoke(q(0));
+    eventually("a second of waiting, or the release", || {
+        let problems = consumer.health().problems;
+        let is_long = |it: &Problem| it.kind == ProblemKind::Handover && it.lasting >= Some(SECOND);
+        problems.iter().any(is_long) || rig.script.look(|state| state.is_released(q(0)))
+    });
+    assert_held(&rig.script);
+    latch.open();
+    wait_for_release(&rig.script);
+    assert_eq!(rig.script.committed(q(0)), Some(1));
+    consumer.stop(PATIENCE).unwrap();
+}
+
+#[test]
+fn by_default_a_revocation_does_not_wait_beyond_the_call_timeout() {
     for has_stalled in [true, false] {
         let rig = Rig::with_queues(1);
         let (consumer, latch) = start_call(&rig, |builder| match has_stalled {
-            true => builder.stall_after(20 * MS),
+            true => builder.call_timeout(100 * MS).stall_after(200 * MS),
             false => builder.call_timeout(100 * MS),
         });
         if has_stalled {
@@ -135,9 +154,9 @@ fn by_default_a_revocation_does_not_wait_for_a_stalled_call_or_beyond_the_call_t
         let ((), took) = timed(|| wait_for_release(&rig.script));
         assert!(took < 8 * SECOND, "{took:?}");
         rig.events.wait_for("it", |it| matches!(it, Event::RevokeTimedOut { .. }));
-        let names = |setting| rig.events.count(|it| it.to_string().contains(setting));
-        let setting = if has_stalled { "stall_after" } else { "call_timeout" };
-        assert_eq!((names(setting), names("revoke_timeout")), (1, 0));
+        let has_ended = |event: &Event| matches!(event, Event::RevokeWaitEnded { .. });
+        let ended = rig.events.wait_for("the reason", has_ended).to_string();
+        assert!(ended.contains("call_timeout") && !ended.contains("revoke_timeout"), "{ended}");
         latch.open();
         consumer.stop(PATIENCE).unwrap();
     }

@@ -57,6 +57,7 @@ pub(super) fn grace(config: &Config, now: Instant) -> Option<Grace> {
         began: now,
         stalled_after: config.stalled_after(),
         calls: config.flow.call_timeout.unwrap_or(WAIT_MAX),
+        has_call_timeout: config.flow.call_timeout.is_some(),
         letters: config.revoke_timeout,
     })
 }
@@ -103,7 +104,7 @@ mod tests {
     }
 
     fn limit(seconds: u32) -> GroupLimit {
-        Some((seconds * SECOND, "session.timeout.ms"))
+        Some((seconds * SECOND, "max.poll.interval.ms"))
     }
 
     #[test]
@@ -130,8 +131,8 @@ mod tests {
     fn the_warning_names_the_setting_that_limits_the_wait() {
         let rows = [
             (limit(40), config(Some(30), None), None),
-            (limit(40), config(Some(60), None), Some("session.timeout.ms")),
-            (limit(40), config(Some(60), Some(90)), Some("session.timeout.ms")),
+            (limit(40), config(Some(60), None), Some("max.poll.interval.ms")),
+            (limit(40), config(Some(60), Some(90)), Some("max.poll.interval.ms")),
             (limit(81), config(Some(60), None), None),
             (limit(81), config(Some(60), Some(10)), Some("revoke_timeout")),
             (None, config(Some(600), None), None),

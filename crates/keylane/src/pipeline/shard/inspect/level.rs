@@ -64,11 +64,14 @@ pub(crate) struct LevelScan {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Grace {
     pub(crate) began: Instant,
-    /// Work that had already run for this long when the revocation began gets only
-    /// [`CANCEL_GRACE`].
+    /// A dead letter that had already been in flight for this long when the revocation began gets
+    /// only [`CANCEL_GRACE`]. So does a call or ticket, if there is a call timeout.
     pub(crate) stalled_after: Duration,
     /// The time to wait for calls and tickets.
     pub(crate) calls: Duration,
+    /// Without a call timeout, a stalled call may be healthy, and must not overlap with the next
+    /// owner's.
+    pub(crate) has_call_timeout: bool,
     pub(crate) letters: Duration,
 }
 
@@ -213,10 +216,16 @@ impl InFlight {
         grace: Grace,
     ) -> Option<(Instant, &'static str)> {
         let own = self.messages().filter(|active| active.epoch.queue == queue);
-        let time = |active: Active<'_>| match grace.began < active.since + grace.stalled_after {
-            true if active.letter.is_some() => (grace.letters, "revoke_timeout"),
-            true => (grace.calls, "call_timeout"),
-            false => (CANCEL_GRACE.min(grace.calls), "stall_after"),
+        let time = |active: Active<'_>| {
+            let has_stalled = grace.began >= active.since + grace.stalled_after;
+            match (active.letter.is_some(), has_stalled) {
+                (true, true) => (CANCEL_GRACE.min(grace.calls), "stall_after"),
+                (true, false) => (grace.letters, "revoke_timeout"),
+                (false, true) if grace.has_call_timeout => {
+                    (CANCEL_GRACE.min(grace.calls), "call_timeout")
+                }
+                (false, _) => (grace.calls, "call_timeout"),
+            }
         };
         own.map(time).max().map(|(time, setting)| (grace.began + time, setting))
     }
