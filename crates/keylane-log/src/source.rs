@@ -26,8 +26,8 @@ use std::time::{Duration, Instant};
 
 use keylane_source::{
     Commit, DefaultOrder, Emptied, EndOffset, FetchLimits, Message, MessageTracer, OutputBatch,
-    OutputCheck, OutputSink, QueueId, QueueInfo, QueueLocks, ResetCause, SeekTo, Source,
-    SourceError, SourceEvent, SourceInfo, SourceStatus, SourceWaker, Traffic, Transactions,
+    OutputCheck, OutputSink, Preparation, QueueId, QueueInfo, QueueLocks, ResetCause, SeekTo,
+    Source, SourceError, SourceEvent, SourceInfo, SourceStatus, SourceWaker, Traffic, Transactions,
 };
 
 use crate::Error;
@@ -385,6 +385,17 @@ impl Source for LogSource {
     fn look_up_committed(&mut self, queue: QueueId) {
         if let Some((index, _)) = self.queue(queue) {
             self.look_ups.push(index);
+        }
+    }
+
+    fn prepare(&mut self, preparation: &Preparation) {
+        if preparation.start == Some(SeekTo::Latest) {
+            let core = self.core();
+            let written =
+                crate::groups::settle_start(core, &self.topic, &self.group, SeekTo::Latest);
+            // After a failure, the engine finds no offsets. It calls `settle_start`, which reports
+            // the error if it persists.
+            drop(written.and_then(|written| core.acknowledge(written)));
         }
     }
 

@@ -121,6 +121,12 @@ pub trait DeadLetterSink: Send {
     /// Starts to store the dead letter, and reports through `ack` when it is durable.
     fn send(&mut self, letter: DeadLetter, ack: Ack);
 
+    /// Returns the topic that the sink writes to, so that a subscription by pattern omits it.
+    /// Default: `None`.
+    fn topic(&self) -> Option<&str> {
+        None
+    }
+
     /// Flushes and releases resources. Called once, after the last dead letter.
     fn close(&mut self) {}
 }

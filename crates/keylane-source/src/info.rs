@@ -11,6 +11,10 @@ use crate::{Position, SeekTo};
 pub struct SourceInfo {
     /// The start position of a new group, unless the consumer sets one. Default: the first message.
     pub default_start: SeekTo,
+    /// Whether the source refuses a topic in which the group has no offsets. The engine then calls
+    /// [`settle_start`](crate::Source::settle_start) for every queue without an offset, even if it
+    /// would start at the first message.
+    pub requires_offsets: bool,
     /// The longest duration that [`revoke_time`](crate::Source::revoke_time) grants, and the name of
     /// the setting that raises this limit. By default the engine requests this duration, and warns
     /// at startup if listener calls may take longer.
@@ -31,6 +35,7 @@ impl Default for SourceInfo {
     fn default() -> Self {
         Self {
             default_start: SeekTo::Earliest,
+            requires_offsets: false,
             revoke_time_max: None,
             metadata_max: 0,
             final_metadata_max: None,

@@ -65,6 +65,7 @@ pub mod origin;
 mod output;
 mod output_sink;
 mod position;
+mod preparation;
 mod queue;
 pub mod redrive;
 mod source;
@@ -89,6 +90,7 @@ pub use order::{DefaultOrder, Lane};
 pub use output::{Output, OutputCheck, Transactions};
 pub use output_sink::{OutputBatch, OutputSink, Unsent};
 pub use position::{Offset, Position, Watermark};
+pub use preparation::Preparation;
 pub use queue::QueueId;
 pub use source::{
     Commit, CommitTag, FetchLimits, SeekTo, Source, SourceStatus, SourceWaker, Traffic,

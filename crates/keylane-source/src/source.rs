@@ -5,17 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::{
-    DefaultOrder, Message, MessageTracer, OutputSink, Position, QueueId, QueueInfo, QueueLocks,
-    SourceError, SourceEvent, SourceInfo, Transactions, Watermark,
+    DefaultOrder, Message, MessageTracer, OutputSink, Position, Preparation, QueueId, QueueInfo,
+    QueueLocks, SourceError, SourceEvent, SourceInfo, Transactions, Watermark,
 };
 
 /// The engine's interface to a message broker.
 ///
 /// One thread owns a source and calls it (`&mut self`), as broker clients require. Rules:
 ///
-/// 1. **Only two calls block**: [`poll`](Self::poll), for at most `wait`, and
-///    [`close`](Self::close). The others record the request and return; its result arrives as an
-///    event of a later `poll`.
+/// 1. **Only three calls block**: [`poll`](Self::poll), for at most `wait`,
+///    [`prepare`](Self::prepare) and [`close`](Self::close). The others record the request and
+///    return; its result arrives as an event of a later `poll`.
 /// 2. **A queue starts with a seek.** After `Assigned` nothing is fetched until the engine calls
 ///    [`seek`](Self::seek).
 /// 3. **`poll` is called continuously**, even under backpressure, because heartbeats and group
@@ -30,6 +30,13 @@ use crate::{
 /// Only methods whose omission is harmless have a default. So a wrapper around another source cannot
 /// forget to forward, for example, its [`locks`](Self::locks).
 pub trait Source: Send {
+    /// Called once while the consumer starts, before the first poll. The default does nothing.
+    ///
+    /// If the start position is [`SeekTo::Latest`], the source notes where its queues end now, and
+    /// uses those ends in [`settle_start`](Self::settle_start). No message that is sent after the
+    /// consumer's start is then skipped.
+    fn prepare(&mut self, _preparation: &Preparation) {}
+
     /// Waits up to `wait` for events, and appends them to `events`.
     ///
     /// Returns at once if events are pending or the [waker](Self::waker) was used since the last
@@ -177,6 +184,9 @@ pub trait Source: Send {
 
 #[deny(clippy::missing_trait_methods, reason = "a default would hide the source's own method")]
 impl<S: Source + ?Sized> Source for Box<S> {
+    fn prepare(&mut self, preparation: &Preparation) {
+        (**self).prepare(preparation);
+    }
     fn poll(
         &mut self,
         limits: FetchLimits,

@@ -46,8 +46,8 @@ use std::time::Duration;
 
 use keylane_source::{
     Commit, DefaultOrder, FetchLimits, LockTag, Message, MessageTracer, Output, OutputCheck,
-    OutputSink, QueueId, QueueInfo, QueueLocks, SeekTo, Source, SourceError, SourceEvent,
-    SourceInfo, SourceStatus, SourceWaker, Traffic, Transactions,
+    OutputSink, Preparation, QueueId, QueueInfo, QueueLocks, SeekTo, Source, SourceError,
+    SourceEvent, SourceInfo, SourceStatus, SourceWaker, Traffic, Transactions,
 };
 
 #[cfg(test)]
@@ -117,6 +117,11 @@ pub trait Tap: Send {
     /// Intercepts [`Source::look_up_committed`].
     fn look_up_committed(&mut self, source: &mut dyn Source, queue: QueueId) {
         source.look_up_committed(queue);
+    }
+
+    /// Intercepts [`Source::prepare`].
+    fn prepare(&mut self, source: &mut dyn Source, preparation: &Preparation) {
+        source.prepare(preparation);
     }
 
     /// Intercepts [`Source::settle_start`].
@@ -222,6 +227,10 @@ impl<S: Source, T: Tap> Source for Tapped<S, T> {
 
     fn look_up_committed(&mut self, queue: QueueId) {
         self.0.tap.look_up_committed(&mut self.0.source, queue);
+    }
+
+    fn prepare(&mut self, preparation: &Preparation) {
+        self.0.tap.prepare(&mut self.0.source, preparation);
     }
 
     fn settle_start(&mut self, queue: QueueId, start: SeekTo) {

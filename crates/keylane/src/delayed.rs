@@ -7,8 +7,8 @@ use std::time::Duration;
 use keylane_source::hold_back::{HoldBack, translate_reset};
 use keylane_source::{
     Commit, DeadLetter, DefaultOrder, Fetch, FetchLimits, Message, MessageTracer, OutputSink,
-    Position, QueueId, QueueInfo, QueueLocks, SeekTo, Source, SourceError, SourceEvent, SourceInfo,
-    SourceStatus, SourceWaker, Traffic, Transactions,
+    Position, Preparation, QueueId, QueueInfo, QueueLocks, SeekTo, Source, SourceError,
+    SourceEvent, SourceInfo, SourceStatus, SourceWaker, Traffic, Transactions,
 };
 
 use crate::time::Clock;
@@ -224,6 +224,10 @@ impl<S: Source> Source for Delayed<S> {
 
     fn look_up_committed(&mut self, queue: QueueId) {
         self.source.look_up_committed(queue);
+    }
+
+    fn prepare(&mut self, preparation: &Preparation) {
+        self.source.prepare(preparation);
     }
 
     fn settle_start(&mut self, queue: QueueId, start: SeekTo) {

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use keylane_source::{
-    Commit, DefaultOrder, FetchLimits, Message, MessageTracer, OutputSink, QueueId, QueueInfo,
-    QueueLocks, SeekTo, Source, SourceError, SourceEvent, SourceInfo, SourceStatus, SourceWaker,
-    Traffic, Transactions,
+    Commit, DefaultOrder, FetchLimits, Message, MessageTracer, OutputSink, Preparation, QueueId,
+    QueueInfo, QueueLocks, SeekTo, Source, SourceError, SourceEvent, SourceInfo, SourceStatus,
+    SourceWaker, Traffic, Transactions,
 };
 
 use super::{LogSource, METADATA_BYTES_MAX};
@@ -118,6 +118,12 @@ impl Source for LogTopicsSource {
 
     fn look_up_committed(&mut self, queue: QueueId) {
         self.source_of(queue).look_up_committed(queue);
+    }
+
+    fn prepare(&mut self, preparation: &Preparation) {
+        for source in &mut self.sources {
+            source.prepare(preparation);
+        }
     }
 
     fn settle_start(&mut self, queue: QueueId, start: SeekTo) {

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use keylane_source::advice::Symptom;
 use keylane_source::{
-    Commit, DefaultOrder, FetchLimits, MessageTracer, OutputSink, QueueId, QueueInfo, QueueLocks,
-    SeekTo, Source, SourceError, SourceEvent, SourceInfo, SourceStatus, SourceWaker, Traffic,
-    Transactions,
+    Commit, DefaultOrder, FetchLimits, MessageTracer, OutputSink, Preparation, QueueId, QueueInfo,
+    QueueLocks, SeekTo, Source, SourceError, SourceEvent, SourceInfo, SourceStatus, SourceWaker,
+    Traffic, Transactions,
 };
 
 use super::handover::{FINAL_METADATA_MAX, Handover, METADATA_MAX};
@@ -72,6 +72,12 @@ impl Source for RocketMqSource {
             handover.expect_lookup(queue, self.member.locks.was_requested());
         }
         self.member.look_up_committed(queue);
+    }
+
+    fn prepare(&mut self, preparation: &Preparation) {
+        if preparation.start == Some(SeekTo::Latest) {
+            self.member.note_ends(preparation.timeout);
+        }
     }
 
     fn settle_start(&mut self, queue: QueueId, start: SeekTo) {

@@ -2,10 +2,16 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use keylane::{Consumer, Outcome, StartFrom, listen};
+use keylane_rocketmq::RocketMqSource;
 use keylane_source::{Committed, QueueId, ResetCause, SeekTo, Source, SourceEvent};
+use keylane_testkit::wait;
 
 use crate::broker::{Cluster, Fault, Put, What};
 use crate::member::{Member, at, config, on_broker, queue};
+
+/// The code of `LOCK_BATCH_MQ`.
+const LOCK: i32 = 41;
 
 /// Four queues, with ten messages each.
 fn cluster() -> (Cluster, Vec<QueueId>) {
@@ -388,11 +394,26 @@ fn start_positions_are_stored_concurrently_and_the_first_queues_last() {
 #[test]
 fn a_backfill_of_a_missing_topic_fails() {
     let cluster = Cluster::start(&["a"]);
-    let source = keylane_rocketmq::RocketMqSource::new(config(&cluster)).unwrap();
-    let builder = keylane::Consumer::builder(source).stop_at_end(true);
-    let listener = keylane::listen::each(|_, _| Ok(keylane::Outcome::Done));
+    let source = RocketMqSource::new(config(&cluster)).unwrap();
+    let builder = Consumer::builder(source).stop_at_end(true);
+    let listener = listen::each(|_, _| Ok(Outcome::Done));
     let consumer = builder.stall_after(Duration::from_millis(300)).start(listener).unwrap();
-    keylane_testkit::wait::until("the end", || !consumer.health().live);
+    wait::until("the end", || !consumer.health().live);
     let error = consumer.wait().unwrap_err().to_string();
     assert!(error.contains("cannot reach the end") && error.contains("knows topic t"), "{error}");
+}
+
+#[test]
+fn latest_skips_nothing_that_is_sent_after_the_start() {
+    let (cluster, _) = cluster();
+    // The member cannot begin before it has its locks.
+    cluster.fault("a", LOCK, 1, What::Slow(Duration::from_millis(500)));
+    let source = RocketMqSource::new(config(&cluster)).unwrap();
+    let builder = Consumer::builder(source).shards(1).start_from(StartFrom::Latest);
+    let consumer = builder.start(listen::each(|_, _| Ok(Outcome::Done))).unwrap();
+    for index in 0..4 {
+        fill(&cluster, index);
+    }
+    wait::until("the ends are committed", || stored(&cluster) == [Some(20); 4]);
+    assert_eq!(consumer.stop(Duration::from_secs(20)).unwrap().finished, 40);
 }

@@ -33,6 +33,10 @@ impl<S: DeadLetterSink> DeadLetterSink for RecordedSink<S> {
         self.sink.send(letter, recorded);
     }
 
+    fn topic(&self) -> Option<&str> {
+        self.sink.topic()
+    }
+
     fn close(&mut self) {
         self.sink.close();
     }

@@ -105,6 +105,7 @@ impl ConsumerBuilder {
                  not a failed attempt"
             );
         }
+        self.prepare_source();
         self.config.adopt_default_order(&mut self.source);
         let factory = factory.with_tracer(self.source.tracer());
         let start = || Consumer::start(self.source, self.config, self.sink, factory);
@@ -115,10 +116,19 @@ impl ConsumerBuilder {
         start()
     }
 
+    fn prepare_source(&mut self) {
+        let mut preparation = keylane_source::Preparation::default();
+        preparation.start = self.config.start_from.map(Into::into);
+        let letters = self.sink.as_ref().and_then(|sink| sink.topic());
+        preparation.own_topics.extend(letters.map(str::to_owned));
+        self.source.prepare(&preparation);
+    }
+
     /// Sets the start position in a topic that the group has never read. Default:
     /// [`StartFrom::Earliest`], or `auto.offset.reset` of a Kafka properties file.
     ///
-    /// Queues that are added later are read from their first message.
+    /// Queues that are added later are read from their first message. With [`StartFrom::Latest`],
+    /// [`start`](Self::start) waits up to 5 s for the broker to report where the queues end.
     ///
     /// ```
     /// # use keylane::*;

@@ -1,10 +1,13 @@
 //! Where a group without committed offsets starts. Covers each cell of the table of `StartFrom`.
 
-use keylane::source::{Message, SeekTo, SourceError};
-use keylane::{Event, StartFrom};
-use keylane_testkit::script::Call;
+use std::time::Duration;
 
-use crate::support::{Rig, offset, q};
+use keylane::source::{FetchLimits, Message, SeekTo, Source, SourceError, SourceEvent};
+use keylane::{Consumer, Event, Outcome, StartFrom, listen};
+use keylane_testkit::script::Call;
+use keylane_testkit::tap::Tap;
+
+use crate::support::{Latch, PATIENCE, Rig, eventually, offset, q};
 
 const STARTS: [StartFrom; 3] =
     [StartFrom::Earliest, StartFrom::Latest, StartFrom::TimestampMs(2_000)];
@@ -108,4 +111,42 @@ fn a_repeated_backfill_from_a_timestamp_warns_and_reports_that_it_finished_nothi
         assert_eq!(rig.events.count(|it| matches!(it, Event::StartIgnored { .. })), warnings);
         rig = rig.again();
     }
+}
+
+/// Delays a source's polls until the latch is open.
+struct PollsAfter(Latch);
+
+impl Tap for PollsAfter {
+    fn poll(
+        &mut self,
+        source: &mut dyn Source,
+        limits: FetchLimits,
+        wait: Duration,
+        events: &mut Vec<SourceEvent>,
+    ) -> Result<(), SourceError> {
+        self.0.pass();
+        source.poll(limits, wait, events)
+    }
+}
+
+#[test]
+fn latest_skips_nothing_that_is_appended_to_the_log_after_the_start() {
+    let folder = tempfile::tempdir().unwrap();
+    let log = keylane::log::Log::open(folder.path()).unwrap();
+    log.create_topic("t", 1).unwrap();
+    let producer = log.producer("t").unwrap();
+    let append = || producer.send(&keylane::log::Record::new().with_payload("x")).unwrap();
+    append();
+    let appended = Latch::new();
+    let source = PollsAfter(appended.clone()).on(log.topics_source(&["t"], "g").unwrap());
+    let consumer = Consumer::builder(source)
+        .start_from(StartFrom::Latest)
+        .start(listen::each(|_, _| Ok(Outcome::Done)))
+        .unwrap();
+    append();
+    appended.open();
+    eventually("the end", || {
+        consumer.metrics().queues.iter().any(|it| it.watermark.is_some_and(|at| at.get() == 2))
+    });
+    assert_eq!(consumer.stop(PATIENCE).unwrap().finished, 1);
 }

@@ -34,9 +34,11 @@ use crate::source::inbox::{Incoming, LookUp};
 use crate::source::queue::Generation;
 use attempts::Attempts;
 pub(crate) use attempts::Settlement;
+use latest::Latest;
 use settling::Settling;
 
 mod attempts;
+mod latest;
 mod settling;
 
 /// How long the owner of a topic's first queue waits for the engine to request that queue's start
@@ -65,6 +67,7 @@ pub(crate) struct Starts {
     /// Start positions that this member has chosen but not yet stored completely. A retry reuses
     /// them, even if the positions that are already stored look like the group's progress.
     decided: HashMap<&'static str, Arc<Mutex<Decided>>>,
+    latest: Option<Arc<Latest>>,
 }
 
 type Decided = HashMap<QueueId, Position>;
@@ -156,10 +159,18 @@ impl Member {
                 (self.config.group.clone(), self.outbox.clone(), asked.clone());
             let decided = Arc::clone(self.offsets.starts.decided.entry(topic).or_default());
             let unknown_at_ms = self.group.was_unknown(topic).then_some(self.started_ms);
+            let latest = self.offsets.starts.latest.clone();
             let settle = move |client: &Client| {
-                let answer =
-                    Settling { client, group: &group, asked: &mine, overdue, unknown_at_ms }
-                        .run(topic, &mut decided.lock());
+                let latest = latest.as_deref();
+                let answer = Settling {
+                    client,
+                    group: &group,
+                    asked: &mine,
+                    overdue,
+                    unknown_at_ms,
+                    latest,
+                }
+                .run(topic, &mut decided.lock());
                 let _ = outbox.send(Incoming::Settled { asked: mine, answer });
             };
             if let Err(error) = self.client.spawn_blocking("rocketmq-start", settle) {

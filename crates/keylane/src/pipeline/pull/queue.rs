@@ -53,6 +53,7 @@ mod reset;
 mod retention;
 mod snapshot;
 mod standstill;
+mod starting;
 #[cfg(test)]
 mod tests;
 mod uncommitted;
@@ -62,14 +63,14 @@ pub(super) use deadlines::short_wait;
 pub(crate) use reading::Reading;
 
 use self::barrier::Barriers;
-use self::carry::{Carried, Suspended};
+use self::carry::Carried;
 use self::control::Restart;
 use self::deadlines::Deadlines;
 use self::drain::Drain;
 use self::end::{Ends, Origin};
 use self::lock::QueueLock;
+use self::starting::{Starting, WaitsFor};
 use super::commit::{Ahead, Commits};
-use super::condition::Condition;
 use super::context::StepContext;
 use super::crashes::evidence::Evidence;
 use crate::observer::Event;
@@ -147,31 +148,6 @@ pub(crate) enum State {
     Failed(SourceError),
 }
 
-/// The state of an assigned queue that needs a response from the broker before it can be consumed.
-#[derive(Debug)]
-pub(crate) struct Starting {
-    waits_for: WaitsFor,
-    /// When to send the next request. `None` while a response is awaited.
-    retry_at: Option<Instant>,
-    failures: u32,
-    last_error: Option<SourceError>,
-    /// When the wait began, and when it is next reported.
-    condition: Condition,
-    /// The epoch that an expired lease has suspended. Only set while the queue waits for its lease.
-    suspended: Option<Box<Suspended>>,
-}
-
-/// The response that a starting queue is waiting for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum WaitsFor {
-    Lock,
-    /// The renewal of an expired lease.
-    Lease,
-    CommittedOffset,
-    /// The group's start position, which the source resolves because no offset is committed.
-    Start,
-}
-
 /// A summary of an epoch's progress.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct EpochProgress {
@@ -241,7 +217,7 @@ impl Queue {
     pub(super) fn handle(&mut self, event: SourceEvent, cx: &mut StepContext<'_>) {
         match event {
             SourceEvent::LookedUp { committed, .. } => self.handle_lookup(committed, cx),
-            SourceEvent::Fetched(fetch) => self.handle_fetch(fetch, cx),
+            SourceEvent::Fetched(fetch) => self.dispatch_fetch(fetch, cx),
             SourceEvent::End { end, .. } => self.set_end(end, Origin::LookUp, cx),
             SourceEvent::Revoking { .. } => self.revoke(cx),
             SourceEvent::Lost { .. } => self.handle_loss(cx),
@@ -278,21 +254,6 @@ impl Queue {
         }
     }
 
-    fn start(&mut self, waits_for: WaitsFor, retry_at: Option<Instant>, now: Instant) {
-        let condition = match &self.state {
-            State::Starting(starting) => starting.condition,
-            _ => Condition::new(now, Duration::ZERO),
-        };
-        self.state = State::Starting(Starting {
-            waits_for,
-            retry_at,
-            failures: 0,
-            last_error: None,
-            condition,
-            suspended: None,
-        });
-    }
-
     /// Requests the committed offset, as soon as no commit with outputs can still change it.
     fn look_up(&mut self, cx: &mut StepContext<'_>) {
         let retry_at = self.commits.committer().is_storing_outputs().then(|| cx.now + COMMIT_CHECK);
@@ -311,21 +272,14 @@ impl Queue {
         if self.commits.committer().is_storing_outputs() {
             return self.look_up(cx);
         }
-        // `stop_at_end` needs a numeric position to recognize that an empty queue is at its end.
-        let needs_position = cx.config.stop_at_end && starting.waits_for != WaitsFor::Start;
+        // `stop_at_end` needs a numeric position to recognize that an empty queue is at its end, and
+        // a source that requires offsets checks them when it resolves the position.
+        let needs_position = (cx.config.stop_at_end || cx.source.info().requires_offsets)
+            && starting.waits_for != WaitsFor::Start;
         let start = cx.config.start_from.map(SeekTo::from);
         let start = start.unwrap_or_else(|| cx.source.info().default_start);
         match committed {
-            Committed::At { watermark, metadata } => {
-                // Split off the crash mark, which leaves the list of finished messages.
-                let list = self.inherit_mark(&metadata, cx);
-                let ahead = self.commits.read(&list, watermark, cx.config).unwrap_or_else(|| {
-                    cx.report(Event::RoutingChanged { queue: self.id });
-                    Ahead::default()
-                });
-                self.commits.begin_from(Some(watermark), metadata);
-                self.open_epoch(SeekTo::Position(watermark.into()), ahead, cx);
-            }
+            Committed::At { watermark, metadata } => self.take_over(watermark, metadata, cx),
             Committed::None if start == SeekTo::Earliest && !needs_position => {
                 self.commits.begin_from(None, String::new());
                 self.open_epoch(SeekTo::Earliest, Ahead::default(), cx);
@@ -514,9 +468,7 @@ impl Queue {
                 starting.retry_at = None;
                 match starting.waits_for {
                     WaitsFor::Lock => return true,
-                    WaitsFor::Lease => self.restart_if_leased(cx),
-                    _ if self.commits.committer().is_storing_outputs() => self.look_up(cx),
-                    _ => cx.source.look_up_committed(self.id),
+                    _ => self.continue_start(cx),
                 }
             }
             State::Closing(_) => self.close(cx),

@@ -6,7 +6,7 @@ use std::thread;
 use keylane_source::{Position, QueueId, SeekTo};
 
 use super::attempts::Overdue;
-use super::{Decided, Settlement, StartRequest};
+use super::{Decided, Latest, Settlement, StartRequest};
 use crate::Error;
 use crate::client::Client;
 use crate::source::offsets::probe::{self, Bound, Probed};
@@ -26,6 +26,7 @@ pub(super) struct Settling<'a> {
     /// The time at which this member started. It is set only if the name servers did not know the
     /// topic at that time.
     pub(super) unknown_at_ms: Option<i64>,
+    pub(super) latest: Option<&'a Latest>,
 }
 
 /// The group's committed offsets in some queues.
@@ -139,27 +140,27 @@ impl Settling<'_> {
     }
 
     fn resolve(&self, queue: QueueId, at: SeekTo) -> Result<Position, Error> {
-        match (at, self.unknown_at_ms) {
-            (SeekTo::Position(position), _) => Ok(position),
-            (SeekTo::TimestampMs(time_ms), _) => self.client.search_offset(queue, time_ms),
-            (SeekTo::Latest, Some(started_ms)) => self.start_of_late_queue(queue, started_ms),
-            (SeekTo::Latest, None) => self.bound(queue, Bound::End),
-            _ => self.bound(queue, Bound::Begin),
+        match at {
+            SeekTo::Position(position) => Ok(position),
+            SeekTo::TimestampMs(time_ms) => self.client.search_offset(queue, time_ms),
+            SeekTo::Latest => self.end_at_start(queue),
+            _ => bound(self.client, self.group, queue, Bound::Begin),
         }
     }
 
-    fn bound(&self, queue: QueueId, bound: Bound) -> Result<Position, Error> {
-        let found = match bound {
-            Bound::Begin => self.client.min_offset(queue),
-            Bound::End => self.client.max_offset(queue),
-        };
-        if !found.as_ref().is_err_and(Error::is_denied) {
-            return found;
+    /// Returns where the queue ended when the consumer started. If its broker did not report that
+    /// in time, the store times of the messages decide.
+    fn end_at_start(&self, queue: QueueId) -> Result<Position, Error> {
+        if let Some(end) = self.latest.and_then(|latest| latest.end(queue)) {
+            return Ok(end);
         }
-        Ok(match self.probe(queue)? {
-            Probed::Bounds(bounds) => bounds.get(bound),
-            Probed::Reset(to) => to,
-        })
+        if let Some(started_ms) = self.unknown_at_ms {
+            return self.start_of_late_queue(queue, started_ms);
+        }
+        match self.latest.map(|latest| self.client.search_offset(queue, latest.started_ms())) {
+            Some(found) if !found.as_ref().is_err_and(Error::is_denied) => found,
+            _ => bound(self.client, self.group, queue, Bound::End),
+        }
     }
 
     /// Resolves `Latest` for a topic that had no route when this member started. If the topic is
@@ -168,16 +169,35 @@ impl Settling<'_> {
     /// is new.
     fn start_of_late_queue(&self, queue: QueueId, started_ms: i64) -> Result<Position, Error> {
         let is_new = |stored_ms| stored_ms >= started_ms - CLOCK_MARGIN_MS;
-        Ok(match self.probe(queue)? {
+        Ok(match probe(self.client, self.group, queue)? {
             Probed::Bounds(bounds) if bounds.first_stored_ms.is_some_and(is_new) => bounds.begin,
             Probed::Bounds(bounds) => bounds.end,
             Probed::Reset(to) => to,
         })
     }
+}
 
-    fn probe(&self, queue: QueueId) -> Result<Probed, Error> {
-        self.client.at_queue(queue, probe::probe(self.group, queue), probe::probed)
+pub(super) fn bound(
+    client: &Client,
+    group: &str,
+    queue: QueueId,
+    bound: Bound,
+) -> Result<Position, Error> {
+    let found = match bound {
+        Bound::Begin => client.min_offset(queue),
+        Bound::End => client.max_offset(queue),
+    };
+    if !found.as_ref().is_err_and(Error::is_denied) {
+        return found;
     }
+    Ok(match probe(client, group, queue)? {
+        Probed::Bounds(bounds) => bounds.get(bound),
+        Probed::Reset(to) => to,
+    })
+}
+
+fn probe(client: &Client, group: &str, queue: QueueId) -> Result<Probed, Error> {
+    client.at_queue(queue, probe::probe(group, queue), probe::probed)
 }
 
 /// Returns whether the start may be settled without a queue whose request fails.
@@ -198,7 +218,7 @@ fn run_on_queues<T: Send>(
 }
 
 /// Runs a request for each item, several at a time, and returns the results in order.
-fn run_concurrently<I: Copy + Send, T: Send>(
+pub(super) fn run_concurrently<I: Copy + Send, T: Send>(
     items: &[I],
     request: impl Fn(I) -> Result<T, Error> + Sync,
 ) -> Result<Vec<(I, T)>, Error> {

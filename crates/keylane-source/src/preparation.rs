@@ -1,0 +1,26 @@
+//! What a starting consumer tells its source.
+
+use std::time::Duration;
+
+use crate::SeekTo;
+
+/// The argument of [`Source::prepare`](crate::Source::prepare).
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Preparation {
+    /// The start position that the consumer sets. `None` selects the source's
+    /// [default](crate::SourceInfo::default_start).
+    pub start: Option<SeekTo>,
+    /// The topics that the consumer writes to. The source must not read them merely because they
+    /// match a pattern.
+    pub own_topics: Vec<String>,
+    /// How long the call may block. With zero, the source must not contact its broker.
+    pub timeout: Duration,
+}
+
+impl Default for Preparation {
+    fn default() -> Self {
+        // This allows for a TLS handshake, a login and a few round trips.
+        Self { start: None, own_topics: Vec::new(), timeout: Duration::from_secs(5) }
+    }
+}
