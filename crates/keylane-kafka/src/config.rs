@@ -95,6 +95,7 @@ pub struct KafkaSourceBuilder {
     broker_session_timeout: Option<Duration>,
     outputs: Outputs,
     default_start: SeekTo,
+    requires_offsets: bool,
     uses_group: bool,
 }
 
@@ -107,6 +108,8 @@ pub(crate) struct Options {
     pub(crate) topics: Topics,
     /// The start position from `auto.offset.reset` in a properties file.
     pub(crate) default_start: SeekTo,
+    /// Whether that property is `none`, and the consumer sets no start position.
+    pub(crate) requires_offsets: bool,
     pub(crate) headers: bool,
     pub(crate) metadata_max: usize,
     /// The minimum time between the response to a commit request and the next request.
@@ -152,6 +155,7 @@ impl KafkaSourceBuilder {
             broker_session_timeout: None,
             outputs: Outputs::default(),
             default_start: SeekTo::Earliest,
+            requires_offsets: false,
             uses_group: true,
         }
     }
@@ -169,8 +173,10 @@ impl KafkaSourceBuilder {
     /// Subscribes to every topic that matches a regular expression, which must start with `^`.
     ///
     /// The classic protocol matches a prefix of the name, and KIP-848 the whole name: `^orders` includes
-    /// `orders-dead` only in the former. End the pattern with `$` or `.*` to get the same topics in
+    /// `orders-eu` only in the former. End the pattern with `$` or `.*` to get the same topics in
     /// both.
+    ///
+    /// The pattern omits the topic of the consumer's [dead letters](crate::KafkaDeadLetters).
     #[must_use]
     pub fn subscribe_pattern(mut self, pattern: impl Into<String>) -> Self {
         self.topics.push(Topics::Subscribe(vec![pattern.into()]));
@@ -239,7 +245,10 @@ impl KafkaSourceBuilder {
         if self.group.is_empty() {
             self.group.extend(file.group());
         }
-        self.default_start = file.start().unwrap_or(self.default_start);
+        if file.start().is_some() || file.requires_offsets() {
+            self.default_start = file.start().unwrap_or(SeekTo::Earliest);
+            self.requires_offsets = file.requires_offsets();
+        }
         for (name, value) in file.producer() {
             self.outputs.share(name, value);
         }
@@ -273,10 +282,9 @@ impl KafkaSourceBuilder {
     }
 
     /// Limits how long a rebalance waits for running calls and the last commit, before the partition
-    /// is reported as lost. It must be below `max.poll.interval.ms` and, in the classic protocol, below
-    /// `session.timeout.ms`.
+    /// is reported as lost. It must be below `max.poll.interval.ms`.
     ///
-    /// Default: as long as the engine requests, up to 90 % of the smaller of those two properties.
+    /// Default: as long as the engine requests, up to 90 % of that property.
     /// librdkafka fetches no partition while the rebalance waits.
     #[must_use]
     pub fn revoke_bound(mut self, bound: Duration) -> Self {
@@ -383,6 +391,7 @@ impl KafkaSourceBuilder {
             prefetch: Prefetch::of(&self.properties),
             topics,
             default_start: self.default_start,
+            requires_offsets: self.requires_offsets,
             headers: self.headers,
             metadata_max: self.metadata_max.unwrap_or(metadata_max),
             commit_pause,
@@ -450,19 +459,14 @@ impl KafkaSourceBuilder {
     }
 
     fn checked_revoke_bounds(&self) -> Result<(Duration, Duration, &'static str), Error> {
-        let mut limit = ("max.poll.interval.ms", self.limit("max.poll.interval.ms", 300_000)?);
-        if !self.has("group.protocol", "consumer") {
-            let session = self.limit("session.timeout.ms", SESSION_MS)?;
-            if session < limit.1 {
-                limit = ("session.timeout.ms", session);
-            }
-        }
+        // librdkafka keeps sending heartbeats while a revoke waits, so the session is no limit.
+        const SETTING: &str = "max.poll.interval.ms";
+        let limit = self.limit(SETTING, 300_000)?;
         match self.revoke_bound {
-            None => Ok(((limit.1 / 2).min(Duration::from_secs(10)), limit.1 / 10 * 9, limit.0)),
-            Some(bound) if bound < limit.1 => Ok((bound, bound, "revoke_bound")),
+            None => Ok(((limit / 2).min(Duration::from_secs(10)), limit / 10 * 9, SETTING)),
+            Some(bound) if bound < limit => Ok((bound, bound, "revoke_bound")),
             Some(bound) => Err(Error::new(format!(
-                "revoke_bound is {bound:?}: it must be below {}, which is {:?}",
-                limit.0, limit.1
+                "revoke_bound is {bound:?}: it must be below {SETTING}, which is {limit:?}"
             ))),
         }
     }

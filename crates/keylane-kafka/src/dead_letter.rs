@@ -41,8 +41,9 @@ const LOOKUP_TIMEOUT_MAX: Duration = Duration::from_secs(10);
 /// A compacted topic would keep only the last dead letter of each key, so sends fail and are retried
 /// until its `cleanup.policy` is `delete`. This check needs the permission `DescribeConfigs`.
 ///
-/// A dead letter that was read from this very topic is rejected permanently, because it would loop. That
-/// happens if a subscription pattern matches the topic.
+/// The consumer's subscription patterns omit this topic, unless it is a
+/// [retry topic](Self::retry_topic). A dead letter that was read from this very topic is rejected
+/// permanently, because it would loop.
 #[doc(alias("dlq"))]
 pub struct KafkaDeadLetters {
     producer: KafkaProducer,
@@ -204,6 +205,10 @@ impl DeadLetterSink for KafkaDeadLetters {
             }
             result => acknowledge(ack, result.map_err(|refusal| refusal.error)),
         });
+    }
+
+    fn topic(&self) -> Option<&str> {
+        (!self.is_retry_topic).then_some(&self.topic)
     }
 
     fn close(&mut self) {

@@ -43,9 +43,6 @@ pub fn properties(bytes: &[u8]) {
         assert!(options.park_max.as_millis() < poll, "{options:?}: {set:?}");
         let bound = options.revoke_bound.as_micros();
         assert!(bound < poll * 1_000, "{options:?}: {set:?}");
-        let session = limit("session.timeout.ms").unwrap_or_default();
-        let has_session = is("group.protocol", "classic");
-        assert!(!has_session || bound < session * 1_000, "{options:?}: {set:?}");
     }
 
     let builder = KafkaProducer::builder(SERVERS);

@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 use keylane_identity::ByIdentity;
 use keylane_source::{
     Commit, DefaultOrder, FetchLimits, Message, MessageTracer, Output, OutputCheck, OutputSink,
-    QueueId, QueueInfo, QueueLocks, SeekTo, Source, SourceError, SourceEvent, SourceInfo,
-    SourceStatus, SourceWaker, Traffic, Transactions,
+    Preparation, QueueId, QueueInfo, QueueLocks, SeekTo, Source, SourceError, SourceEvent,
+    SourceInfo, SourceStatus, SourceWaker, Traffic, Transactions,
 };
 use rdkafka::ClientConfig;
 
@@ -204,6 +204,15 @@ impl Source for KafkaSource {
         self.offsets.enqueue_lookup(&self.queues, queue);
     }
 
+    fn prepare(&mut self, preparation: &Preparation) {
+        self.cluster.omit_from_patterns(&preparation.own_topics);
+        self.options.requires_offsets &= preparation.start.is_none();
+        if preparation.start.unwrap_or(self.options.default_start) == SeekTo::Latest {
+            let timeout = preparation.timeout;
+            self.offsets.note_ends(&self.options, &self.clients, &mut self.cluster, timeout);
+        }
+    }
+
     fn settle_start(&mut self, queue: QueueId, start: SeekTo) {
         self.offsets.enqueue_start(&self.queues, queue, start);
     }
@@ -281,6 +290,7 @@ impl Source for KafkaSource {
     fn info(&self) -> SourceInfo {
         let mut info = SourceInfo::default();
         info.default_start = self.options.default_start;
+        info.requires_offsets = self.options.requires_offsets;
         info.revoke_time_max = {
             let Options { topics, revoke_max, revoke_setting, .. } = &self.options;
             let granted = *revoke_max - REVOKE_MARGIN.min(*revoke_max / 4);

@@ -56,21 +56,23 @@ fn a_poll_interval_that_defeats_the_lease_is_refused() {
 fn the_revoke_bound_lies_below_the_limits() {
     let bound = |b: KafkaSourceBuilder| b.options().map(|o| o.revoke_bound.as_millis());
     assert_eq!(bound(builder()), Ok(10_000));
-    assert_eq!(bound(builder().set("session.timeout.ms", "6000")), Ok(3_000));
+    assert_eq!(bound(builder().set("session.timeout.ms", "6000")), Ok(10_000));
     assert_eq!(bound(builder().set("max.poll.interval.ms", "4000")), Ok(2_000));
     let second = Duration::from_secs(1);
     assert_eq!(bound(builder().revoke_bound(second)), Ok(1_000));
     assert_eq!(
-        rejected(builder().revoke_bound(second).set("session.timeout.ms", "1000")),
-        "revoke_bound is 1s: it must be below session.timeout.ms, which is 1s"
+        rejected(builder().revoke_bound(second).set("max.poll.interval.ms", "1000")),
+        "revoke_bound is 1s: it must be below max.poll.interval.ms, which is 1s"
     );
     assert_eq!(
         rejected(builder().set("session.timeout.ms", "soon")),
         "session.timeout.ms is \"soon\": expected 1 to 2147483647 milliseconds"
     );
-    // With KIP-848, the broker sets the session timeout, so it does not limit the bound.
-    let new = builder().set("group.protocol", "consumer").revoke_bound(50 * second);
-    assert_eq!(bound(new), Ok(50_000));
+    for protocol in ["classic", "consumer"] {
+        let builder = || builder().set("group.protocol", protocol);
+        assert_eq!(builder().options().unwrap().revoke_max, 270 * second);
+        assert_eq!(bound(builder().revoke_bound(50 * second)), Ok(50_000));
+    }
 }
 
 #[test]

@@ -28,6 +28,7 @@ const PRODUCER_ONLY: &str = "acks batch. compression. delivery. enable.idempoten
 /// `sasl.jaas.config` (PLAIN, SCRAM and IAM) and PEM stores are translated. Serializers, Java-only
 /// tuning and the properties that Keylane manages are [ignored](Self::ignored).
 /// `auto.offset.reset=latest` starts a new group at the end, unless the consumer sets `start_from`.
+/// With `none`, a consumer without `start_from` stops if its group has no offsets in a topic.
 ///
 /// ```no_run
 /// use keylane_kafka::{ClientProperties, KafkaProducer, KafkaSource};
@@ -43,6 +44,7 @@ pub struct ClientProperties {
     servers: Option<String>,
     group: Option<String>,
     start: Option<SeekTo>,
+    requires_offsets: bool,
     settings: Properties,
     registry: Properties,
     ignored: Vec<String>,
@@ -102,6 +104,11 @@ impl ClientProperties {
     /// The start position that `auto.offset.reset` selects.
     pub fn start(&self) -> Option<SeekTo> {
         self.start
+    }
+
+    /// Whether `auto.offset.reset` forbids a start without committed offsets.
+    pub(crate) fn requires_offsets(&self) -> bool {
+        self.requires_offsets
     }
 
     /// Returns the schema registry's properties, including secrets: `schema.registry.*`,

@@ -20,8 +20,7 @@ mod replacement;
 mod slow_fetches;
 mod stamp;
 
-use catalog::Catalog;
-pub(super) use catalog::Listing;
+pub(super) use catalog::{Catalog, Listing};
 pub(super) use clients::{CHECK_EVERY, Clients};
 use deletions::Deletions;
 pub(super) use growth::warn_of_growth;
@@ -56,6 +55,10 @@ impl Cluster {
 
     pub(super) fn catalog(&self) -> &Catalog {
         &self.catalog
+    }
+
+    pub(super) fn omit_from_patterns(&mut self, topics: &[String]) {
+        self.catalog.omit(topics);
     }
 
     pub(super) fn leaders(&self) -> &Leaders {

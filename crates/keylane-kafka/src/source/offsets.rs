@@ -17,6 +17,7 @@ mod committed;
 mod ends;
 mod first_lookups;
 mod history;
+mod latest;
 mod leader_epochs;
 mod resets;
 mod seeks;
@@ -28,6 +29,7 @@ pub(super) use committed::committed_of;
 pub(super) use ends::{on_ends, request_ends, wake_fetchers};
 use first_lookups::FirstLookups;
 pub(super) use history::History;
+use latest::Latest;
 pub(super) use leader_epochs::LeaderEpochs;
 pub(super) use resets::{Range, check_end, report_gap_if_drained, report_reset};
 use start::Starts;
@@ -52,6 +54,7 @@ pub(crate) struct Offsets {
     /// When to retry failed seeks and lookups. No seek or lookup is sent before this time.
     retry_at: Option<Instant>,
     starts: Starts,
+    latest: Latest,
     partition_scan: PartitionScan,
 }
 

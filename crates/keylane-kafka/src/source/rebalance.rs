@@ -70,9 +70,21 @@ impl KafkaSource {
             return;
         }
         wake_fetchers(&mut context!(self), self.cluster.leaders());
-        self.offsets.add_unopened(&mut self.queues, queues);
+        let catalog = self.cluster.catalog();
+        let (omitted, read) = queues.into_iter().partition(|it| catalog.is_omitted(it.topic()));
+        self.keep_unread(omitted);
+        self.offsets.add_unopened(&mut self.queues, read);
         self.cluster.set_assigned(&self.queues);
         self.offsets.send_first_lookups(&mut context!(self), self.group.awaits_session());
+    }
+
+    /// Keeps assigned partitions paused, without reporting them to the engine.
+    fn keep_unread(&mut self, queues: Vec<QueueId>) {
+        for queue in queues {
+            log::info!("not reading {queue}, which this consumer writes to");
+            self.queues.insert(queue);
+            self.queues.get_mut(queue).expect("it was inserted").phase = Phase::Released;
+        }
     }
 
     pub(super) fn on_revoke(&mut self, partitions: &[Partition], now: Instant) {

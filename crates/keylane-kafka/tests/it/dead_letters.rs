@@ -307,13 +307,30 @@ fn a_letter_outlives_the_retention_of_its_message() {
 }
 
 #[test]
-fn a_pattern_that_matches_the_dead_letter_topic_does_not_loop() {
+fn a_pattern_omits_the_dead_letter_topic_unless_it_is_named_or_a_retry_topic() {
+    let cluster = Cluster::new(1);
+    cluster.fill(0, 0..3);
+    cluster.mock().create_topic("t-dead", 1, 1).unwrap();
+    cluster.producer().send(Record::to("t-dead").payload(b"letter")).unwrap();
+    for (group, expected) in [("pattern", 3), ("named", 4), ("retry", 4)] {
+        let source = KafkaSource::builder(cluster.servers(), group).subscribe_pattern("^t");
+        let source = if group == "named" { source.subscribe(["t-dead"]) } else { source };
+        let sink =
+            KafkaDeadLetters::new(cluster.producer(), "t-dead").retry_topic(group == "retry");
+        let builder = Consumer::builder(source.build().unwrap()).dead_letters(sink);
+        let consumer = builder.stop_at_end(true).start(listen::each(|_, _| Ok(Outcome::Done)));
+        assert_eq!(consumer.unwrap().wait().unwrap().finished, expected, "{group}");
+    }
+}
+
+#[test]
+fn a_consumer_of_its_own_dead_letter_topic_does_not_loop() {
     let Some(broker) = Broker::with_topic("loop", 1, &[]) else { return };
     let dead = format!("{}-dead", broker.topic);
     broker.create(&dead, 1, &[]);
     broker.fill(0, 0..1);
     let source = KafkaSource::builder(&broker.servers, &broker.topic);
-    let source = source.subscribe_pattern(format!("^{}.*", broker.topic));
+    let source = source.subscribe([&broker.topic, &dead]);
     // Take longer than the delay after which a retry topic accepts its own letter.
     let listener = listen::each(|_, _| {
         std::thread::sleep(Duration::from_millis(1_100));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use keylane::{Consumer, Message, Outcome, listen};
-use keylane_kafka::KafkaSource;
+use keylane_kafka::{KafkaSource, Record};
 use keylane_testkit::wait::until;
 use parking_lot::Mutex;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _};
@@ -61,24 +61,51 @@ fn the_consumer_continues_at_that_clusters_commit() {
     });
 }
 
+/// Consumes the topic to its end, and returns the number of messages.
+fn consume(cluster: &Cluster) -> u64 {
+    let builder = Consumer::builder(cluster.assigned(1).build().unwrap()).stop_at_end(true);
+    builder.start(listen::each(|_, _| Ok(Outcome::Done))).unwrap().wait().unwrap().finished
+}
+
+fn copy_commit(primary: &Cluster, mirror: &Cluster) {
+    let client = |cluster: &Cluster| -> BaseConsumer {
+        let mut config = ClientConfig::new();
+        config.set("bootstrap.servers", cluster.servers()).set("group.id", "g").create().unwrap()
+    };
+    let mut partitions = TopicPartitionList::new();
+    partitions.add_partition("t", 0);
+    let commit = client(primary).committed_offsets(partitions, Duration::from_secs(60)).unwrap();
+    assert!(commit.elements()[0].metadata().contains(";topic-id="));
+    client(mirror).commit(&commit, CommitMode::Sync).unwrap();
+}
+
 #[test]
 fn a_new_process_continues_at_a_commit_that_was_copied_with_its_metadata() {
     let [primary, mirror] = [(); 2].map(|()| Cluster::new(1));
     primary.fill(0, 0..200);
     mirror.fill(0, 0..210);
-    let consume = |cluster: &Cluster| {
-        let builder = Consumer::builder(cluster.assigned(1).build().unwrap()).stop_at_end(true);
-        builder.start(listen::each(|_, _| Ok(Outcome::Done))).unwrap().wait().unwrap().finished
-    };
-    let client = |cluster: &Cluster| -> BaseConsumer {
-        let mut config = ClientConfig::new();
-        config.set("bootstrap.servers", cluster.servers()).set("group.id", "g").create().unwrap()
-    };
     assert_eq!(consume(&primary), 200);
-    let mut partitions = TopicPartitionList::new();
-    partitions.add_partition("t", 0);
-    let commit = client(&primary).committed_offsets(partitions, Duration::from_secs(60)).unwrap();
-    assert!(commit.elements()[0].metadata().contains(";topic-id="));
-    client(&mirror).commit(&commit, CommitMode::Sync).unwrap();
+    copy_commit(&primary, &mirror);
     assert_eq!(consume(&mirror), 10);
+}
+
+/// Offsets 1 to 99 are finished on the primary, and name other messages on the mirror.
+#[test]
+fn a_list_of_finished_messages_counts_only_on_its_own_cluster() {
+    let [primary, mirror] = [(); 2].map(|()| Cluster::new(1));
+    for cluster in [&primary, &mirror] {
+        let producer = cluster.producer();
+        producer.send(Record::to("t").key(b"stuck").payload(b"x")).unwrap();
+        cluster.fill(0, 1..100);
+    }
+    let builder = |cluster: &Cluster| Consumer::builder(cluster.assigned(1).build().unwrap());
+    let listener = listen::each(|message, _| match message.key() {
+        Some(_) => Ok(Outcome::TryLater(Duration::from_secs(600))),
+        None => Ok(Outcome::Done),
+    });
+    let consumer = builder(&primary).start(listener).unwrap();
+    until("the other messages", || consumer.metrics().succeeded == 99);
+    consumer.stop(Duration::from_secs(20)).unwrap();
+    copy_commit(&primary, &mirror);
+    assert_eq!([consume(&primary), consume(&mirror)], [1, 100]);
 }

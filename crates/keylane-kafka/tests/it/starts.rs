@@ -5,6 +5,8 @@ use keylane_source::{Committed, QueueId, SeekTo, Source};
 use crate::cluster::Cluster;
 use crate::member::{Member, both_until, queue};
 
+mod consumers;
+
 /// Requests the start position of each partition without a commit, until all are resolved.
 fn settle(member: &mut Member) -> Vec<(u32, u64)> {
     let open: Vec<_> = member.owned.keys().copied().collect();

@@ -52,6 +52,11 @@ fn start_position(value: &str) -> Option<SeekTo> {
     }
 }
 
+/// Whether `auto.offset.reset` is Java's `none`, or librdkafka's `error`.
+fn forbids_reset(value: &str) -> bool {
+    matches!(&*value.to_ascii_lowercase(), "none" | "error")
+}
+
 struct Translation<'a> {
     entries: &'a [Entry],
     result: ClientProperties,
@@ -70,8 +75,9 @@ impl Translation<'_> {
                 self.result.servers = if_set(servers.join(","));
             }
             "group.id" => self.result.group = if_set(filled_in(value)?.to_owned()),
-            "auto.offset.reset" if start_position(value).is_some() => {
+            "auto.offset.reset" if start_position(value).is_some() || forbids_reset(value) => {
                 self.result.start = start_position(value);
+                self.result.requires_offsets = forbids_reset(value);
             }
             _ if has_prefix(name, REGISTRY) => {
                 self.result.ignored.push(name.into());

@@ -17,6 +17,9 @@ pub(crate) struct Catalog {
     /// Each pattern with its compiled regex. The regex is `None` if only librdkafka or the broker
     /// understands the pattern's syntax.
     patterns: Vec<(String, Option<Regex>)>,
+    /// The topics that are not read, although a pattern may match them. The pattern itself cannot
+    /// exclude them: with KIP-848 the broker evaluates it, and its syntax has no negation.
+    omitted: Vec<String>,
     initial: Initial,
 }
 
@@ -32,7 +35,12 @@ impl Catalog {
     /// against the whole topic name. With the classic protocol, librdkafka matches a prefix.
     pub(super) fn new(topics: &Topics, matches_whole: bool) -> Self {
         let Topics::Subscribe(all) = topics else {
-            return Self { names: Vec::new(), patterns: Vec::new(), initial: Initial::Unknown };
+            return Self {
+                names: Vec::new(),
+                patterns: Vec::new(),
+                omitted: Vec::new(),
+                initial: Initial::Unknown,
+            };
         };
         let (patterns, names): (Vec<_>, _) =
             all.iter().cloned().partition(|it| it.starts_with('^'));
@@ -44,8 +52,27 @@ impl Catalog {
         Self {
             names,
             patterns: patterns.into_iter().map(compile).collect(),
+            omitted: Vec::new(),
             initial: Initial::Unknown,
         }
+    }
+
+    /// Removes these topics from the patterns. A topic that is subscribed by name is still read.
+    pub(super) fn omit(&mut self, topics: &[String]) {
+        if !self.patterns.is_empty() {
+            self.omitted.extend(topics.iter().filter(|it| !self.names.contains(it)).cloned());
+        }
+    }
+
+    pub(crate) fn is_omitted(&self, topic: &str) -> bool {
+        self.omitted.iter().any(|omitted| omitted == topic)
+    }
+
+    /// Returns whether the subscription is known to include the topic.
+    pub(crate) fn includes(&self, topic: &str) -> bool {
+        let mut regexes = self.patterns.iter().filter_map(|(_, regex)| regex.as_ref());
+        self.names.iter().any(|name| name == topic)
+            || (!self.is_omitted(topic) && regexes.any(|regex| regex.is_match(topic)))
     }
 
     /// Returns the topic names to request in a listing, or `None` to list all topics.
@@ -85,11 +112,9 @@ impl Catalog {
         if let Some(name) = self.names.iter().find(|name| listing.iter().all(|it| it.0 != **name)) {
             return Err(format!("the topic {name:?} does not exist, or access to it is denied"));
         }
+        let may_match_all = self.patterns.iter().any(|(_, regex)| regex.is_none());
         listing.retain(|(topic, _)| {
-            let matches = |(_, regex): &(_, Option<Regex>)| {
-                regex.as_ref().is_none_or(|regex| regex.is_match(topic))
-            };
-            self.names.contains(topic) || self.patterns.iter().any(matches)
+            self.includes(topic) || (may_match_all && !self.is_omitted(topic))
         });
         if listing.is_empty() {
             let patterns: Vec<_> = self.patterns.iter().map(|it| format!("{:?}", it.0)).collect();

@@ -103,6 +103,16 @@ impl Recreations {
         }
     }
 
+    /// Returns whether `id` is known to come from another cluster.
+    pub(crate) fn is_foreign(&self, id: &TopicId) -> bool {
+        match id {
+            TopicId::Plain(id) => self.foreign_ids.contains(id) && !self.seen_ids.contains(id),
+            TopicId::Qualified { .. } => {
+                self.cluster_id.is_some() && !id.shares_cluster_with(&self.qualify(NO_ID))
+            }
+        }
+    }
+
     /// Returns whether the partition's topic was read on another cluster. Returns `true` only once
     /// per partition.
     pub(super) fn take_moved(&mut self, queue: QueueId) -> bool {

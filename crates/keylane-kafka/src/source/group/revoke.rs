@@ -63,7 +63,7 @@ impl Group {
         if bound < wanted && !std::mem::replace(&mut self.has_warned_of_revoke, true) {
             log::warn!(
                 "kafka group {}: revoke_timeout and the last commit need {wanted:?}, but a rebalance \
-                 waits only {bound:?}; raise session.timeout.ms, max.poll.interval.ms or revoke_bound",
+                 waits only {bound:?}; raise max.poll.interval.ms or revoke_bound",
                 options.group
             );
         }

@@ -79,17 +79,23 @@ impl Offsets {
         if result.is_ok() {
             self.first_lookups.on_success();
         }
-        let committed = committed_of(queue, &cx.options.group, result);
+        let mut committed = committed_of(queue, &cx.options.group, result);
         // If the source has moved to another cluster and the group has no commit there, that
         // cluster is not a mirror. Treat the topic as recreated.
         let mut is_stale = !matches!(committed, Committed::Failed(_))
             && cluster.take_moved(queue)
             && !matches!(committed, Committed::At { .. });
-        if let Committed::At { watermark, ref metadata } = committed {
-            state.history.on_committed(watermark, metadata);
+        if let Committed::At { watermark, ref mut metadata } = committed {
+            self.latest.forget(queue.topic());
             let found = result.iter().flatten().find(|one| one.queue == queue);
+            let stamp = found.and_then(|one| Stamp::of(&one.metadata, watermark));
+            // A mirror has its own offsets, so another cluster's list may name other messages.
+            if stamp.as_ref().is_some_and(|it| cluster.recreations().is_foreign(&it.topic_id)) {
+                metadata.clear();
+            }
+            state.history.on_committed(watermark, metadata);
             state.leader_epochs.record(watermark.into(), found.and_then(|one| one.leader_epoch));
-            match found.and_then(|one| Stamp::of(&one.metadata, watermark)) {
+            match stamp {
                 Some(stamp) => cluster.on_stamp(state, stamp),
                 None => is_stale = cluster.recreations().is_stale(queue, watermark, now),
             }

@@ -5,7 +5,7 @@
 //! read from its end thus starts at a single point in time, whichever member gets a partition and
 //! when. Once the group has committed any offset of a topic, a partition without a commit was added
 //! later, and starts at its first message. The same applies to a topic that matches a pattern and
-//! was created after this source started.
+//! was created after this source started. `Latest` means the [consumer's start](super::latest).
 //!
 //! Resolving a start takes four requests: list the partitions, look up their committed offsets,
 //! look up the start offsets, and commit those. Any failure is reported to the engine, which
@@ -44,6 +44,8 @@ const TRUST_FOR: Duration = Duration::from_millis(500);
 pub(crate) struct Start {
     topic: &'static str,
     wanted: SeekTo,
+    /// Whether it is an error if the group has no offset in the topic.
+    requires_offsets: bool,
     /// The partitions for which the engine has requested this start.
     waiting: Vec<(QueueId, Epoch)>,
     step: Step,
@@ -93,6 +95,8 @@ enum Decision {
     Begin(Vec<QueueId>, SeekTo),
     /// Wait for another member to commit the start.
     Wait,
+    /// Stop the consumer, because `auto.offset.reset` is `none`.
+    Refuse,
 }
 
 /// The queued requests for start positions, and the time at which each topic began to wait for
@@ -116,14 +120,13 @@ impl Offsets {
     pub(crate) fn begin_starts(&mut self, cx: &mut Context<'_>, cluster: &Cluster) {
         for (queue, epoch, wanted) in std::mem::take(&mut self.starts.requested) {
             let topic = queue.topic();
-            let wanted = match (wanted, cluster.catalog().is_new(topic)) {
-                (SeekTo::Latest, Some(true)) => SeekTo::Earliest,
-                (SeekTo::Latest, None) => {
-                    self.starts.requested.push((queue, epoch, wanted));
-                    continue;
-                }
-                _ => wanted,
-            };
+            let is_new = cluster.catalog().is_new(topic);
+            if is_new.is_none() && (wanted == SeekTo::Latest || cx.options.requires_offsets) {
+                self.starts.requested.push((queue, epoch, wanted));
+                continue;
+            }
+            let is_new = is_new == Some(true);
+            let wanted = if is_new && wanted == SeekTo::Latest { SeekTo::Earliest } else { wanted };
             let in_flight = cx.requests.values_mut().find_map(|request| match request {
                 Request::Start(start) if start.topic == topic && start.wanted == wanted => {
                     Some(start)
@@ -134,8 +137,14 @@ impl Offsets {
                 start.waiting.push((queue, epoch));
                 continue;
             }
-            let waiting = vec![(queue, epoch)];
-            let start = Start { topic, wanted, waiting, step: Step::Partitions, checked_at: None };
+            let start = Start {
+                topic,
+                wanted,
+                requires_offsets: cx.options.requires_offsets && !is_new,
+                waiting: vec![(queue, epoch)],
+                step: Step::Partitions,
+                checked_at: None,
+            };
             let tag = cx.requests.register(Request::Start(start));
             cx.client.request_topics(vec![topic.to_owned()], LOOK_UP_TIMEOUT, tag);
         }
@@ -166,7 +175,10 @@ impl Offsets {
         };
         match step {
             Step::Committed(_) => self.on_start_committed(cx, start, &found, now),
-            Step::StartOffsets(_) => self.store_start(cx, start, found),
+            Step::StartOffsets(_) => {
+                let places = self.latest.raise_to_ends(found);
+                self.store_start(cx, start, places);
+            }
             Step::Partitions | Step::Stored(_) | Step::Recheck(_) => {}
         }
     }
@@ -178,6 +190,9 @@ impl Offsets {
         committed: &[(QueueId, i64)],
         now: Instant,
     ) {
+        if committed.iter().any(|(_, offset)| *offset >= 0) {
+            self.latest.forget(start.topic);
+        }
         report_resolved(cx, &mut start, committed);
         if start.waiting.is_empty() {
             self.starts.waiting_since.remove(start.topic);
@@ -192,8 +207,14 @@ impl Offsets {
         match decide(&start, committed, decides) {
             Decision::Begin(queues, to) => {
                 self.starts.waiting_since.remove(start.topic);
+                let to = if to == SeekTo::Latest { self.latest.target(start.topic) } else { to };
                 self.look_up_start(cx, start, queues, to);
             }
+            Decision::Refuse => cx.outbox.push_error(SourceError::fatal(format!(
+                "group {} has no offsets in topic {}, and auto.offset.reset is none: the group is \
+                 new there, or its offsets have expired; store offsets for it, or set start_from",
+                cx.options.group, start.topic
+            ))),
             Decision::Wait => {
                 let first = first.map_or_else(String::new, |first| first.to_string());
                 let text = format!("waiting for the owner of {first} to resolve it");
@@ -420,6 +441,9 @@ fn decide(start: &Start, committed: &[(QueueId, i64)], decides: bool) -> Decisio
         // The group already reads the topic, so these partitions were added later.
         let queues = start.waiting.iter().map(|(queue, _)| *queue).collect();
         return Decision::Begin(queues, SeekTo::Earliest);
+    }
+    if start.requires_offsets {
+        return Decision::Refuse;
     }
     if !decides {
         return Decision::Wait;

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use keylane::{Consumer, ConsumerBuilder, Outcome, StartFrom, listen};
 use keylane_kafka::{ClientProperties, KafkaSource, KafkaSourceBuilder, Record};
+use keylane_source::{Preparation, Source};
+use keylane_testkit::tap::Tap;
 use rdkafka::producer::{BaseRecord, Producer};
 
 use super::{ANSWER, STOP, until, until_assigned};
@@ -160,4 +162,68 @@ fn auto_offset_reset_in_a_properties_file_is_the_default_start() {
         consumer.wait().unwrap();
         assert_eq!((consumer.metrics().succeeded, file.ignored().count()), (expected, 0));
     }
+}
+
+/// Sends a message from a producer whose clock is at this time.
+fn send_at(broker: &Broker, topic: &str, partition: u32, timestamp_ms: i64) {
+    let record = Record::to(topic).partition(partition).payload(b"x").timestamp_ms(timestamp_ms);
+    broker.producer().send(record).unwrap();
+}
+
+fn until_watermarks(consumer: &Consumer, sum: u64) {
+    until_eq("the ends", sum, || {
+        let queues = consumer.metrics().queues.into_iter();
+        queues.filter_map(|queue| Some(queue.watermark?.get())).sum()
+    });
+}
+
+#[test]
+fn latest_is_the_first_members_start_whatever_the_producers_clocks() {
+    let now_ms = i64::try_from(std::time::UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap();
+    for protocol in [CLASSIC, KIP_848] {
+        let Some(broker) = Broker::with_topic("latest", 2, &[]) else { return };
+        let source = || member(&broker, protocol).subscribe([&broker.topic]);
+        send_at(&broker, &broker.topic, 0, now_ms + 600_000);
+        // The first member never joins, so the second one gets both partitions.
+        let mut latest = Preparation::default();
+        latest.start = Some(StartFrom::Latest.into());
+        latest.timeout = ANSWER;
+        source().set("group.instance.id", "first").build().unwrap().prepare(&latest);
+        for partition in [0, 1] {
+            send_at(&broker, &broker.topic, partition, now_ms - 600_000);
+        }
+        let second = done(builder(source()).start_from(StartFrom::Latest));
+        until_watermarks(&second, 3);
+        assert_eq!(second.metrics().succeeded, 2, "{protocol:?}");
+
+        // The running group refuses the commit of a member that adds a topic.
+        let added = format!("{}-added", broker.topic);
+        broker.create(&added, 1, &[]);
+        send_at(&broker, &added, 0, now_ms + 600_000);
+        let source = member(&broker, protocol).subscribe([&added]);
+        let third = done(builder(source).start_from(StartFrom::Latest));
+        send_at(&broker, &added, 0, now_ms - 600_000);
+        until_watermarks(&third, 2);
+        assert_eq!(third.stop(STOP).unwrap().finished, 1, "{protocol:?}");
+        assert_eq!(second.stop(STOP).unwrap().finished, 2, "{protocol:?}");
+    }
+}
+
+#[test]
+fn latest_is_the_time_of_the_start_if_the_ends_are_not_found_in_time() {
+    struct Impatient;
+    impl Tap for Impatient {
+        fn prepare(&mut self, source: &mut dyn Source, preparation: &Preparation) {
+            let mut preparation = preparation.clone();
+            preparation.timeout = Duration::ZERO;
+            source.prepare(&preparation);
+        }
+    }
+    let Some(broker) = Broker::with_topic("latest-by-time", 1, &[]) else { return };
+    broker.fill(0, 0..10);
+    let source = Impatient.on(broker.source().build().unwrap());
+    let consumer = done(Consumer::builder(source).start_from(StartFrom::Latest));
+    broker.fill(0, 10..15);
+    until_watermarks(&consumer, 15);
+    assert_eq!(consumer.stop(STOP).unwrap().finished, 5);
 }

@@ -13,6 +13,8 @@ use crate::member::Member;
 use crate::observed::{Shared, events, wait_for};
 use crate::real_broker::Broker;
 
+mod long_calls;
+
 /// Returns the events of a member whose only call continues for `call` into a rebalance.
 fn rebalance_during_call(stage: &Stage, source: KafkaSourceBuilder, call: Duration) -> Vec<Event> {
     stage.broker.fill(0, 0..1);

@@ -14,7 +14,14 @@ fn queue(index: u32) -> QueueId {
 
 fn start(waiting: &[u32]) -> Start {
     let waiting = waiting.iter().map(|index| (queue(*index), 1)).collect();
-    Start { topic: "t", wanted: SeekTo::Latest, waiting, step: Step::Partitions, checked_at: None }
+    Start {
+        topic: "t",
+        wanted: SeekTo::Latest,
+        requires_offsets: false,
+        waiting,
+        step: Step::Partitions,
+        checked_at: None,
+    }
 }
 
 #[test]
