@@ -14,7 +14,6 @@ pub(crate) use forward::forward_source;
 pub(crate) use letters::LetterTopics;
 pub(crate) use observed::Observed;
 
-mod excluding;
 mod forward;
 #[cfg(feature = "kafka")]
 mod kafka;
@@ -33,6 +32,10 @@ pub(crate) struct Sink(pub(crate) Box<dyn DeadLetterSink>);
 impl DeadLetterSink for Sink {
     fn send(&mut self, letter: DeadLetter, ack: Ack) {
         self.0.send(letter, ack);
+    }
+
+    fn topic(&self) -> Option<&str> {
+        self.0.topic()
     }
 
     fn close(&mut self) {
@@ -144,18 +147,9 @@ impl Subscription {
         Ok(Self { topics, group, letters, reply_topic, ..Self::default() })
     }
 
-    /// Wraps the source so that a topic pattern cannot consume the topics that the service writes
-    /// to.
-    pub(crate) fn without_own_topics(&self, source: Box<dyn Source>) -> Box<dyn Source> {
-        if !self.topics.iter().any(|topic| topic.starts_with('^')) {
-            return source;
-        }
-        Box::new(excluding::Excluding::new(source, self.excluded().cloned().collect()))
-    }
-
     /// Returns the topics that are excluded from pattern matches because the service writes to
     /// them.
-    fn excluded(&self) -> impl Iterator<Item = &String> {
+    pub(crate) fn excluded(&self) -> impl Iterator<Item = &String> {
         let letters = self.letters.all().into_iter().map(|topic| &topic.name);
         letters
             .chain(&self.state_topic)

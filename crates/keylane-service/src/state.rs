@@ -9,6 +9,7 @@
 //! | [`controls`] | converts requests to entries, and entries to rules, limits and pauses |
 //! | [`pacer`], [`holds`] | a member's [`shares`] of the group's rate limits, and tenants' holds |
 //! | [`gate`] | keeps the source closed until the state is applied, and pauses partitions |
+//! | [`expiry`] | refuses to start a group whose offsets have expired |
 //! | [`directory`], [`survey`] | the members' reports, and the partitions that nobody owns |
 //! | [`cadence`] | how often and how much a member of a large group writes |
 //! | [`letters`] | counts dead letters for the reports |
@@ -26,6 +27,7 @@ pub(crate) mod cadence;
 pub(crate) mod controls;
 pub(crate) mod directory;
 pub(crate) mod entries;
+pub(crate) mod expiry;
 pub(crate) mod gate;
 pub(crate) mod history;
 pub(crate) mod holds;

@@ -81,7 +81,13 @@ impl Agent {
     fn may_start(&self, group: &Group, now: Instant) -> bool {
         let (link, waited) = (group.link(), now - self.started_at);
         if link.is_loaded() {
-            return true;
+            // A refused member must write no snapshot, which would supersede the group's last
+            // reports.
+            let verdict = group.membership.offset_check.wait_until(now + TICK);
+            if let Some(Err(refusal)) = &verdict {
+                group.gate.set_blocking_error(refusal.clone());
+            }
+            return matches!(verdict, Some(Ok(())));
         }
         let Some(error) = link.current_error() else { return false };
         let blocking_error = match group.membership.settings.wait_max {

@@ -74,6 +74,10 @@ impl DeadLetterSink for Amended {
         self.sink.send(letter, ack);
     }
 
+    fn topic(&self) -> Option<&str> {
+        self.sink.topic()
+    }
+
     fn close(&mut self) {
         self.sink.close();
     }

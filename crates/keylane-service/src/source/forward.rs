@@ -12,6 +12,10 @@ macro_rules! forward_source {
             self.$source.look_up_committed(queue);
         }
 
+        fn prepare(&mut self, preparation: &keylane::source::Preparation) {
+            self.$source.prepare(preparation);
+        }
+
         fn settle_start(&mut self, queue: keylane::QueueId, start: keylane::SeekTo) {
             self.$source.settle_start(queue, start);
         }

@@ -9,7 +9,6 @@ use keylane_testkit::conformance::{Wrapped, Wrapper};
 use keylane_testkit::script::{Script, ScriptedSource};
 
 use super::Observed;
-use super::excluding::Excluding;
 use crate::state::gate::{Gate, Gated};
 
 macro_rules! conforms {
@@ -33,7 +32,6 @@ macro_rules! conforms {
 }
 
 conforms!(observed, |source| Observed::new(source, |_| {}));
-conforms!(excluding, |source| Excluding::new(source, vec!["own".to_owned()]));
 conforms!(delayed, |source| Delayed::new(source, Duration::ZERO));
 conforms!(gated, open_gate);
 #[cfg(feature = "schemas")]
@@ -42,7 +40,7 @@ conforms!(schemas, schema_gate);
 fn open_gate(source: Box<dyn Source>) -> Gated {
     let gate = Gate::new(source.waker());
     gate.open();
-    Gated::new(source, Arc::new(gate), None)
+    Gated::new(source, Arc::new(gate), None, Vec::new())
 }
 
 /// Wraps a source in a schema gate whose registry has every schema except id 7.

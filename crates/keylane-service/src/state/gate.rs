@@ -6,14 +6,17 @@
 use std::collections::{BTreeSet, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use keylane::source::{
-    Commit, DefaultOrder, FetchLimits, MessageTracer, OutputSink, QueueInfo, QueueLocks, Source,
-    SourceError, SourceEvent, SourceInfo, SourceStatus, SourceWaker, Traffic, Transactions,
+    Commit, DefaultOrder, FetchLimits, MessageTracer, OutputSink, Preparation, QueueInfo,
+    QueueLocks, Source, SourceError, SourceEvent, SourceInfo, SourceStatus, SourceWaker, Traffic,
+    Transactions,
 };
 use keylane::{Consumer, Message, QueueId, SeekTo};
 use parking_lot::Mutex;
+
+use super::expiry::OffsetCheck;
 
 /// While the gate is closed, a poll sleeps for at most this long, because the sleep cannot be
 /// interrupted by the waker.
@@ -107,6 +110,9 @@ pub(crate) struct Gated {
     /// The service's setting for storing commit metadata, which log messages name in place of the
     /// source's own option. With `None`, they name the source's option.
     metadata_setting: Option<&'static str>,
+    /// The topics that the service writes to.
+    own_topics: Vec<String>,
+    offset_check: Option<Arc<OffsetCheck>>,
 }
 
 impl Gated {
@@ -114,8 +120,14 @@ impl Gated {
         source: Box<dyn Source>,
         gate: Arc<Gate>,
         metadata_setting: Option<&'static str>,
+        own_topics: Vec<String>,
     ) -> Self {
-        Self { source, gate, pauses: Pauses::default(), metadata_setting }
+        let pauses = Pauses::default();
+        Self { source, gate, pauses, metadata_setting, own_topics, offset_check: None }
+    }
+
+    pub(crate) fn with_offset_check(self, check: Arc<OffsetCheck>) -> Self {
+        Self { offset_check: Some(check), ..self }
     }
 }
 
@@ -156,6 +168,21 @@ impl Source for Gated {
 
     fn look_up_committed(&mut self, queue: QueueId) {
         self.source.look_up_committed(queue);
+    }
+
+    fn prepare(&mut self, preparation: &Preparation) {
+        let mut preparation = preparation.clone();
+        preparation.own_topics.extend_from_slice(&self.own_topics);
+        let start = preparation.start.unwrap_or_else(|| self.source.info().default_start);
+        // The source may store the latest offsets now, which would hide that the group's offsets
+        // have expired.
+        if let (SeekTo::Latest, Some(check)) = (start, &self.offset_check) {
+            let deadline = Instant::now() + preparation.timeout;
+            if !matches!(check.wait_until(deadline), Some(Ok(()))) {
+                preparation.timeout = Duration::ZERO;
+            }
+        }
+        self.source.prepare(&preparation);
     }
 
     fn settle_start(&mut self, queue: QueueId, start: SeekTo) {

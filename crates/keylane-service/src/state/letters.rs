@@ -67,6 +67,10 @@ impl DeadLetterSink for Counted {
         self.sink.send(letter, Ack::new(count));
     }
 
+    fn topic(&self) -> Option<&str> {
+        self.sink.topic()
+    }
+
     fn close(&mut self) {
         self.sink.close();
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use keylane::source::Source;
 
 use super::controls::GroupLimits;
+use super::expiry::OffsetCheck;
 use super::gate::{Gate, Gated};
 use super::letters::Tally;
 use super::link::{self, Link};
@@ -64,6 +65,7 @@ pub(crate) struct StatePlan {
     survey: Option<Survey>,
     topic: Option<TopicPlan>,
     metadata_setting: Option<&'static str>,
+    own_topics: Vec<String>,
 }
 
 #[derive(Clone)]
@@ -71,6 +73,7 @@ struct TopicPlan {
     settings: StateSettings,
     clients: Clients,
     location: Location,
+    consumed: Vec<String>,
     letters: Arc<Tally>,
 }
 
@@ -78,7 +81,7 @@ struct TopicPlan {
 pub(crate) struct Membership {
     pub(crate) settings: StateSettings,
     pub(crate) link: Arc<Link>,
-
+    pub(crate) offset_check: Arc<OffsetCheck>,
     pub(crate) letters: Arc<Tally>,
 }
 
@@ -107,7 +110,9 @@ impl StatePlan {
         };
         let metadata_setting =
             (system == "rocketmq").then(|| subscription.handover.off.unwrap_or("state_topic"));
-        let Some(state) = state else { return Ok(Self { survey, topic: None, metadata_setting }) };
+        let own_topics = subscription.excluded().cloned().collect();
+        let plan = Self { survey, topic: None, metadata_setting, own_topics };
+        let Some(state) = state else { return Ok(plan) };
         let invalid = |problem| settings.invalid("state_topic", problem);
         let letters = subscription.letters.all().into_iter().map(|topic| &topic.name);
         if consumed.iter().chain(letters).any(|topic| *topic == state.topic) {
@@ -119,8 +124,9 @@ impl StatePlan {
         })?;
         let group = group.ok_or_else(|| settings.invalid("group", "state_topic needs a value"))?;
         let location = Location { topic: state.topic.clone(), group, system };
-        let topic = TopicPlan { settings: state, clients, location, letters: Arc::default() };
-        Ok(Self { survey, topic: Some(topic), metadata_setting })
+        let topic =
+            TopicPlan { settings: state, clients, location, consumed, letters: Arc::default() };
+        Ok(Self { topic: Some(topic), ..plan })
     }
 
     pub(crate) fn survey(&self) -> Option<Survey> {
@@ -142,13 +148,16 @@ impl StatePlan {
         source: Box<dyn Source>,
         gate: Arc<Gate>,
     ) -> Result<(Box<dyn Source>, Option<Membership>), Error> {
-        let Some(TopicPlan { settings, clients, location, letters }) = self.topic.clone() else {
-            return Ok((Box::new(Gated::new(source, gate, self.metadata_setting)), None));
+        let source = Gated::new(source, gate, self.metadata_setting, self.own_topics.clone());
+        let Some(TopicPlan { settings, clients, location, consumed, letters }) = self.topic.clone()
+        else {
+            return Ok((Box::new(source), None));
         };
         let failed = |error| Error::start("read the state topic", error);
-        let link = Arc::new(Link::open(clients, location).map_err(failed)?);
-        let source = Gated::new(source, gate, self.metadata_setting);
-        Ok((Box::new(source), Some(Membership { settings, link, letters })))
+        let link = Arc::new(Link::open(Arc::clone(&clients), location).map_err(failed)?);
+        let offset_check = OffsetCheck::start(&link, clients, consumed).map_err(failed)?;
+        let source = source.with_offset_check(Arc::clone(&offset_check));
+        Ok((Box::new(source), Some(Membership { settings, link, offset_check, letters })))
     }
 
     /// Checks that the state topic exists and is configured correctly. This call blocks.

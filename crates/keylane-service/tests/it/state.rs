@@ -2,6 +2,7 @@
 
 mod broker;
 mod commands;
+mod expiry;
 mod faults;
 mod network;
 mod released;

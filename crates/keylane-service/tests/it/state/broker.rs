@@ -26,6 +26,8 @@ pub(crate) struct Stored {
     pub(crate) partitions: u32,
     pub(crate) cleanup_policy: &'static str,
     pub(crate) consumed_partitions: u32,
+    /// The partitions in which the group has no offset.
+    pub(crate) uncommitted: Vec<QueueId>,
 }
 
 impl Default for Stored {
@@ -38,6 +40,7 @@ impl Default for Stored {
             partitions: 1,
             cleanup_policy: "compact",
             consumed_partitions: 2,
+            uncommitted: Vec::new(),
         }
     }
 }
@@ -115,7 +118,12 @@ impl TopicClient for Broker {
         _: &str,
         all: &[QueueId],
     ) -> Result<Vec<Option<Watermark>>, SourceError> {
-        Ok(vec![Watermark::new(190); all.len()])
+        let stored = self.lock();
+        let offset = |queue| match stored.uncommitted.contains(queue) {
+            true => None,
+            false => Watermark::new(190),
+        };
+        Ok(all.iter().map(offset).collect())
     }
 
     fn topic_setting(&mut self, _: &str, _: &str) -> Result<Option<String>, SourceError> {

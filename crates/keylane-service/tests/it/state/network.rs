@@ -2,10 +2,12 @@
 
 use std::time::SystemTime;
 
+use keylane::source::{Preparation, Source};
+use keylane_testkit::tap::Tap;
+
 use super::faults::record;
 use super::whole::STUCK;
 use super::*;
-use crate::fixture::Topic;
 
 fn now_ms() -> i64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis().try_into().unwrap()
@@ -125,19 +127,24 @@ fn a_partition_can_be_paused_before_it_exists() {
     }
 }
 
+/// Records the topics that the source must omit from its patterns.
+#[derive(Clone, Default)]
+struct OwnTopics(Seen<String>);
+
+impl Tap for OwnTopics {
+    fn prepare(&mut self, _: &mut dyn Source, preparation: &Preparation) {
+        self.0.lock().clone_from(&preparation.own_topics);
+    }
+}
+
 #[test]
-fn a_pattern_does_not_consume_the_state_topic() {
-    let (topic, broker, own) = (Topic::new(), Broker::default(), keylane::QueueId::new(STATE, 0));
-    topic.script.assign(own);
-    topic.script.produce_with(own, |it| it.with_payload("state"));
-    topic.send("k", "hook");
-    let service = topic.service(&[("topic", "^hooks.*"), ("group", "g"), ("state_topic", STATE)]);
-    let member = Member::start(
+fn the_source_is_told_to_omit_the_state_topic_from_a_pattern() {
+    let broker = Broker::default();
+    let own = OwnTopics::default();
+    let settings = settings(&[("topic", "^hooks.*"), ("group", "g"), ("state_topic", STATE)]);
+    let service = Service::new(settings).source(own.clone().on(Script::new().source()));
+    let _member = Member::start(
         service.state_client(move || Ok(broker.clone())).run((), async |_, _| Outcome::Done),
     );
-    topic.await_commit(1);
-    assert!(topic.script.look(|state| state.is_paused(own)), "stop_at_end would wait for it");
-    topic.script.begin_revoke(own);
-    topic.script.wait_for("a rebalance does not wait for it", |state| state.is_released(own));
-    assert_eq!(member.metrics().pulled, 1);
+    assert_eq!(*own.0.lock(), [STATE]);
 }
