@@ -5,6 +5,7 @@
 
 mod chaos;
 mod cluster;
+mod expiry;
 #[cfg(feature = "forward")]
 mod mixed;
 #[cfg(feature = "forward")]
@@ -69,6 +70,11 @@ fn rocketmq_repeats_after_an_outsider_or_a_reset() {
 #[test]
 fn rocketmq_isolates_a_crash_without_a_directory() {
     play(ROCKETMQ, 1, fatal_message);
+}
+
+#[test]
+fn kafka_refuses_a_group_without_its_offsets_until_a_reset() {
+    play(KAFKA, 1, expiry::run);
 }
 
 #[test]
