@@ -122,7 +122,7 @@ impl Field {
                 Some(registry) => registry.key(message).map_err(|_| NotJson),
                 None => Ok(message.key().map(Cow::from)),
             },
-            (Self::Header(name), _) => Ok(message.headers().last(name).flatten().map(Cow::from)),
+            (Self::Header(name), _) => Ok(message.headers().get(name).flatten().map(Cow::from)),
             (Self::Json(alternatives), Some(payload)) => find_any(payload, alternatives, None),
             (Self::Json(_), None) => Ok(None),
         }

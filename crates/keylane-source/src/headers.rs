@@ -31,19 +31,35 @@ const TYPICAL_BYTES: usize = 256;
 pub struct Headers(Option<Arc<[u8]>>);
 
 impl Headers {
-    /// Returns the value of the first header with this name: `None` if there is no such header, and
-    /// `Some(None)` if it has no value.
+    /// Returns the value of the header with this name: `None` if there is no such header, and
+    /// `Some(None)` if it has no value. If the name repeats, the [last](Self::last) value counts, as
+    /// with Java's `lastHeader`.
+    ///
+    /// ```
+    /// use keylane_source::Headers;
+    ///
+    /// let headers = [("type", Some("placed")), ("type", Some("paid"))];
+    /// let headers: Headers = headers.into_iter().collect();
+    /// assert_eq!(headers.get("type"), Some(Some(&b"paid"[..])));
+    /// assert_eq!(headers.first("type"), Some(Some(&b"placed"[..])));
+    /// ```
     pub fn get(&self, name: &str) -> Option<Option<&[u8]>> {
+        self.last(name)
+    }
+
+    /// Returns the value of the first header with this name. A message that was dead-lettered more
+    /// than once has its original position first.
+    pub fn first(&self, name: &str) -> Option<Option<&[u8]>> {
         self.iter().find(|(known, _)| *known == name.as_bytes()).map(|(_, value)| value)
     }
 
-    /// Like [`get`](Self::get), for the last header of this name. A message that was dead-lettered
-    /// more than once has its latest failure last.
+    /// Returns the value of the last header with this name. A message that was dead-lettered more
+    /// than once has its latest failure last.
     pub fn last(&self, name: &str) -> Option<Option<&[u8]>> {
         self.iter().filter(|(known, _)| *known == name.as_bytes()).last().map(|(_, value)| value)
     }
 
-    /// Returns the value of the first header with this name as text. Returns `None` if there is no
+    /// Returns the value of the last header with this name as text. Returns `None` if there is no
     /// such header, or if its value is absent or not UTF-8.
     ///
     /// ```
@@ -237,6 +253,34 @@ mod tests {
     fn bytes() -> impl Strategy<Value = Vec<u8>> {
         let long = prop_oneof![125..131usize, 16_381..16_387usize];
         prop_oneof![8 => vec(126..130u8, 0..3), 1 => long.prop_map(|length| vec![0xff; length])]
+    }
+
+    #[test]
+    fn the_last_value_of_a_repeated_header_counts() {
+        let all = [("a", Some("1")), ("b", Some("2")), ("a", Some("3")), ("b", None)];
+        let headers: Headers = all.into_iter().collect();
+        assert_eq!((headers.text("a"), headers.get("a")), (Some("3"), Some(Some(&b"3"[..]))));
+        assert_eq!((headers.text("b"), headers.get("b")), (None, Some(None)));
+    }
+
+    #[test]
+    fn the_origin_id_of_a_message_that_was_dead_lettered_twice_is_the_originals() {
+        use crate::{DeadLetter, Message, Offset, QueueId};
+
+        let origin = |topic| {
+            [
+                (DeadLetter::ORIGIN_TOPIC, Some(topic)),
+                (DeadLetter::ORIGIN_PARTITION, Some("0")),
+                (DeadLetter::ORIGIN_OFFSET, Some("0")),
+                (DeadLetter::ORIGIN_TIMESTAMP, Some("-1")),
+            ]
+        };
+        let message = |topic| Message::new(QueueId::new(topic, 0), Offset::ZERO);
+        let headers = origin("orders").into_iter().chain(origin("dead")).collect();
+        assert_eq!(
+            message("last").with_headers(headers).origin_id(),
+            message("orders").origin_id()
+        );
     }
 
     proptest! {

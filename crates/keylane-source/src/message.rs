@@ -166,7 +166,7 @@ impl Message {
         if !topic.starts_with(RETRY_PREFIX) {
             return topic;
         }
-        let named = self.headers.get(RETRY_TOPIC).flatten().filter(|name| !name.is_empty());
+        let named = self.headers.first(RETRY_TOPIC).flatten().filter(|name| !name.is_empty());
         named.and_then(|name| str::from_utf8(name).ok()).unwrap_or(topic)
     }
 

@@ -122,7 +122,7 @@ pub(crate) fn without_foreign_origin(headers: Headers, topic: &str) -> Headers {
     let is_origin =
         |name: &[u8]| ORIGIN.iter().chain(&[FIRST_PLACE]).any(|origin| origin.as_bytes() == name);
     if !headers.iter().any(|(name, _)| is_origin(name))
-        || headers.get(DeadLetter::ORIGIN_TOPIC).flatten() == Some(topic.as_bytes())
+        || headers.first(DeadLetter::ORIGIN_TOPIC).flatten() == Some(topic.as_bytes())
         || [DeadLetter::REASON, ROCKETMQ_REASON].iter().any(|name| headers.get(name).is_some())
     {
         return headers;
@@ -174,7 +174,7 @@ fn first_topic(message: &Message) -> &[u8] {
 }
 
 fn header<'a>(message: &'a Message, name: &str) -> Option<&'a [u8]> {
-    message.headers().get(name).flatten()
+    message.headers().first(name).flatten()
 }
 
 fn hash<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> String {

@@ -14,5 +14,5 @@ pub fn is_republished(message: &Message) -> bool {
 
 /// Returns RocketMQ's `KEYS` property, which distinguishes entities that share a sharding key.
 pub fn lookup_keys(message: &Message) -> Option<&[u8]> {
-    message.queue().broker().and_then(|_| message.headers().get("KEYS")?)
+    message.queue().broker().and_then(|_| message.headers().first("KEYS")?)
 }

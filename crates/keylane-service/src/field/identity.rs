@@ -57,7 +57,7 @@ impl Routing {
         match &self.key {
             None => Frame::of_key(message),
             Some(Field::Header(name)) => {
-                Frame::prefixed(message.headers().last(name)??, message, Part::Key)
+                Frame::prefixed(message.headers().get(name)??, message, Part::Key)
                     .filter(Frame::is_plausible_key)
             }
             Some(Field::Key | Field::Json(_)) => None,

@@ -93,7 +93,7 @@ impl Letter {
     }
 
     pub(super) fn first_origin(&self) -> Option<(QueueId, Offset)> {
-        origin(|name| str::from_utf8(self.0.headers().get(name)??).ok())
+        origin(|name| str::from_utf8(self.0.headers().first(name)??).ok())
     }
 
     /// Returns the message to republish, addressed to its origin queue if that is known.
@@ -107,7 +107,7 @@ impl Letter {
         let timestamp = timestamp.map(|ms| ms.to_string());
         let origin = ORIGIN.into_iter().filter_map(|name| {
             let fallback = timestamp.as_deref().filter(|_| name == DeadLetter::ORIGIN_TIMESTAMP);
-            let value = headers.get(name).flatten().or(fallback.map(str::as_bytes))?;
+            let value = headers.first(name).flatten().or(fallback.map(str::as_bytes))?;
             Some((name.as_bytes(), Some(value)))
         });
         let copy = Bytes::copy_from_slice;

@@ -172,7 +172,7 @@ impl Filter {
     ) -> Result<Option<Cow<'a, [u8]>>, String> {
         let payload = message.payload().unwrap_or_default();
         match (subject, &self.registry) {
-            (Subject::Header(name), _) => Ok(message.headers().last(name).flatten().map(Cow::from)),
+            (Subject::Header(name), _) => Ok(message.headers().get(name).flatten().map(Cow::from)),
             (Subject::Field(_, pointer), Some(registry)) => {
                 registry.field(message, pointer).map_err(|it| it.to_string())
             }
