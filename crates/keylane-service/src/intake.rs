@@ -228,12 +228,3 @@ fn per_message(outcome: BatchOutcome, messages: usize) -> Result<Vec<Handled>, B
         _ => return Err(format!("the handler's result does not fit {messages} messages").into()),
     })
 }
-
-/// Describes a JSON error without the part of the payload that serde quotes.
-pub(crate) fn without_values(error: &serde_json::Error) -> String {
-    let text = error.to_string();
-    let quoting = ["invalid type", "invalid value", "unknown variant", "unknown field"];
-    let Some(kind) = quoting.into_iter().find(|kind| text.starts_with(kind)) else { return text };
-    let rest = text.rfind(", expected ").or_else(|| text.rfind(" at line "));
-    format!("{kind}{}", rest.map_or("", |at| &text[at..]))
-}

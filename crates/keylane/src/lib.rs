@@ -166,6 +166,8 @@ pub use report::{Holding, StopReport};
 pub use telemetry::BUCKETS;
 #[cfg(feature = "opentelemetry")]
 pub use telemetry::Traces;
+#[doc(hidden)]
+pub use text::without_values;
 pub use ticket::Ticket;
 
 pub use bytes::Bytes;

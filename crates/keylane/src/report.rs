@@ -176,7 +176,7 @@ impl fmt::Display for Holding {
     }
 }
 
-/// How a consumer ended.
+/// How a consumer ended. Its text omits keys, because programs print it; its fields have them.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct StopReport {
@@ -267,6 +267,13 @@ const NAMED: usize = 10;
 
 impl fmt::Display for StopReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        crate::text::without_keys(|| self.describe(f))
+    }
+}
+
+impl StopReport {
+    /// Writes the report's text, with keys unless the caller omits them.
+    pub(crate) fn describe(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { took, finished, unfinished, .. } = self;
         write!(f, "stopped in {took:.1?}, {finished} finished, {unfinished} unfinished")?;
         let at_most = if self.redelivered_is_bound { "at most " } else { "" };

@@ -36,7 +36,35 @@ pub(crate) fn omits_keys() -> bool {
     OMITS_KEYS.get()
 }
 
+/// The errors of serde that quote their input: each one's kind, the start of its quotation, and the
+/// texts that can follow the quotation.
+const QUOTING: [(&str, &str, &[&str]); 4] = [
+    ("invalid type", ": ", &[", expected "]),
+    ("invalid value", ": ", &[", expected "]),
+    ("unknown variant", " `", &[", expected ", ", there are no variants"]),
+    ("unknown field", " `", &[", expected ", ", there are no fields"]),
+];
+
+/// Removes the part of a payload that an error of serde quotes, wherever that error is in the text.
+///
+/// The quoted value can contain anything, so it is taken to reach as far as it possibly can.
+pub fn without_values(mut text: String) -> String {
+    let quotation = |&(kind, opening, endings): &(&str, &str, &[&str])| {
+        let mut starts = text.match_indices(kind).map(|(at, _)| at + kind.len());
+        let start = starts.find(|&start| text[start..].starts_with(opening))?;
+        let length = endings.iter().filter_map(|ending| text[start..].rfind(ending)).max()?;
+        Some(start..start + length)
+    };
+    if let Some(range) = QUOTING.iter().filter_map(quotation).min_by_key(|range| range.start) {
+        text.replace_range(range, "");
+    }
+    text
+}
+
+/// Prepares the text of a user's error or reason for events, logs and dead letters: removes
+/// [quoted values](without_values), and bounds its length.
 pub(crate) fn capped(text: String) -> String {
+    let text = without_values(text);
     match text.len() {
         0..=ERROR_MAX => text,
         length => format!("{}… ({length} bytes)", &text[..text.floor_char_boundary(ERROR_MAX)]),

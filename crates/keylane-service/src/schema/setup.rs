@@ -8,7 +8,6 @@ use serde::de::DeserializeOwned;
 
 use super::SchemaRegistry;
 use crate::field::without_byte_order_mark;
-use crate::intake::without_values;
 use crate::{Error, Settings};
 
 /// The settings that make a service parse payloads, regardless of its decoder.
@@ -77,7 +76,7 @@ impl Decoder {
             // whose schema id is in a header can be decoded without a registry.
             let needs_registry = decoded.is_none() && !error.is_data();
             let hint = if needs_registry { super::hint(message) } else { None };
-            hint.unwrap_or_else(|| without_values(&error)).into()
+            hint.map_or_else(|| error.into(), BoxError::from)
         })
     }
 }

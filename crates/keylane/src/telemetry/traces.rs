@@ -16,6 +16,7 @@ use opentelemetry::{Context as Surroundings, KeyValue};
 
 use crate::listener::OrderlyStatus;
 use crate::outcome::{BatchHandled, BatchOutcome, Handled, Outcome};
+use crate::text::without_values;
 
 mod listeners;
 
@@ -190,7 +191,7 @@ impl Handling {
     fn end(mut self, outcome: Result<String, String>) {
         self.is_over = true;
         let span = self.span.span();
-        match outcome {
+        match outcome.map(without_values).map_err(without_values) {
             Ok(outcome) => span.set_attribute(KeyValue::new("keylane.outcome", outcome)),
             Err(error) => {
                 let what = vec![KeyValue::new("exception.message", error.clone())];

@@ -10,6 +10,8 @@ use log::Level;
 
 use crate::support::*;
 
+mod quotes;
+
 const ADDRESS: &str = "ann@example.com";
 
 /// Returns a builder for one assigned queue with these keys, and what the consumer will log.
@@ -216,7 +218,12 @@ fn keys_are_in_events_health_and_reports_but_not_in_the_log_or_in_errors() {
     logged.retain(|line| line.contains("example"));
     assert_eq!(logged, [""; 0]);
 
-    assert!(error.report().unwrap().to_string().contains(ADDRESS));
+    let mut report = error.report().unwrap().clone();
+    assert!(report.abandoned[0].key.to_string().contains(ADDRESS));
+    report.hot_keys.truncate(1);
+    report.hot_keys[0].busy = 60 * SECOND;
+    let text = report.to_string();
+    assert!(text.contains("key (hidden) took 60.0s") && !text.contains("example"), "{text}");
     let failed = events.wait_for("a failure", |event| matches!(event, Event::Failed { .. }));
     assert!(failed.to_string().contains(ADDRESS), "{failed}");
 }

@@ -165,7 +165,7 @@ fn scenario_18_a_call_that_never_returns_is_named_and_left_behind() {
     let report = error.report().unwrap();
     let [abandoned] = &report.abandoned[..] else { panic!("{error}") };
     assert_eq!((abandoned.queue, abandoned.offset, abandoned.shard), (q(0), offset(57), 3));
-    let named = "the call for it/0 offset 57, key \"3\", on shard 3 has been running for ";
+    let named = "the call for it/0 offset 57, key (hidden), on shard 3 has been running for ";
     assert!(report.to_string().contains(named), "{report}");
     assert_eq!((report.unfinished, report.queues[0].finished_above), (1, 42));
     assert_eq!(rig.script.commits(q(0)), [57]);

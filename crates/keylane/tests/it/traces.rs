@@ -228,3 +228,19 @@ async fn handlers_and_instances_of_every_kind_have_spans() {
         listen::per_shard::<dyn keylane::OrderlyListener, _>(|_| Ok(Instance)),
     );
 }
+
+#[test]
+fn a_span_omits_the_value_that_an_error_quotes() {
+    exporter();
+    let rig = Rig::with_queues(1);
+    produce(&rig, 1);
+    let listener = listen::each(|_, context| match context.attempt() {
+        1 => Err(serde_json::from_str::<i64>(r#""4111""#).unwrap_err().into()),
+        _ => Ok(Outcome::Done),
+    });
+    let consumer = rig.builder().start(listener.traced(Traces::new("kafka", "quotes"))).unwrap();
+    rig.wait_for_commit(q(0), 1);
+    consumer.stop(crate::support::PATIENCE).unwrap();
+    let expected = Status::error("invalid type, expected i64 at line 1 column 6");
+    assert_eq!(spans("quotes")[0].status, expected);
+}

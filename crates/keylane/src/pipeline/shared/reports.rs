@@ -124,6 +124,7 @@ impl Reports {
         self.stale();
         self.for_log(|| self.log_limit.lock().end_period());
         self.has_ended.store(true, Ordering::Relaxed);
-        self.defer(Event::Stopped { summary: self.for_log(|| report.to_string()) });
+        let summary = std::fmt::from_fn(|f| report.describe(f));
+        self.defer(Event::Stopped { summary: self.for_log(|| summary.to_string()) });
     }
 }
