@@ -39,6 +39,7 @@ pub(crate) use orderly::PerOrderly;
 #[cfg(test)]
 pub(crate) use orderly::settle as settle_orderly;
 pub use orderly::{OrderlyContext, OrderlyListener, OrderlyStatus};
+pub(crate) use per_shard::is_default_hook;
 pub use test_call::TestCall;
 
 /// A listener that handles one message at a time. [`listen::per_shard`] creates one instance per
@@ -61,17 +62,23 @@ pub trait Listener: Send + 'static {
 
     /// Called on the shard's thread when a queue's epoch has ended, because the queue was revoked,
     /// lost or reset. No message of the queue is delivered until its next epoch, and this hook runs
-    /// before any such message. Does nothing by default.
+    /// before any such message.
+    ///
+    /// Implement it to evict that queue's data and keep the instance. Without it, an instance that
+    /// has handled a message of the queue gets [`on_stop`](Self::on_stop) and is dropped, and the
+    /// shard's next message creates a new one.
     ///
     /// If this instance has handled a message of the queue, a revocation waits for the hook before
     /// it releases the queue, within [`revoke_timeout`](crate::ConsumerBuilder::revoke_timeout). A
     /// queue that was lost may already have another owner.
     fn on_revoked(&mut self, queue: QueueId) {
         let _ = queue;
+        per_shard::default_hook();
     }
 
-    /// Called when the consumer stops, as the last call to this instance. It is not called if the
-    /// shard is abandoned at the deadline because a call does not return. Does nothing by default.
+    /// Called as the last call to this instance: when the consumer stops, or before a
+    /// [revocation](Self::on_revoked) replaces it. It is not called if the shard is abandoned at the
+    /// deadline because a call does not return. Does nothing by default.
     fn on_stop(&mut self) {}
 }
 
@@ -89,6 +96,7 @@ pub trait BatchListener: Send + 'static {
     /// Called when a queue's epoch has ended. See [`Listener::on_revoked`].
     fn on_revoked(&mut self, queue: QueueId) {
         let _ = queue;
+        per_shard::default_hook();
     }
 
     /// Called when the consumer stops. See [`Listener::on_stop`].
@@ -408,6 +416,12 @@ pub(crate) trait Work: Send {
     fn blame(&mut self, call: &Call, error: &str, verdicts: &mut Verdicts) -> Option<usize>;
 
     fn on_revoked(&mut self, queue: QueueId);
+
+    /// Returns whether the instance may hold the work of messages that a later call commits, which
+    /// would be lost with it.
+    fn has_uncommitted(&self) -> bool {
+        false
+    }
 
     fn on_stop(&mut self);
 

@@ -70,8 +70,12 @@ pub trait OrderlyListener: Send + 'static {
 
     /// Called when a queue's epoch has ended. See
     /// [`Listener::on_revoked`](super::Listener::on_revoked).
+    ///
+    /// Implement it if you turn auto-commit off. An instance that has left messages of another
+    /// queue uncommitted is not replaced, because that would lose their work.
     fn on_revoked(&mut self, queue: QueueId) {
         let _ = queue;
+        super::per_shard::default_hook();
     }
 
     /// Called when the consumer stops. See [`Listener::on_stop`](super::Listener::on_stop).
@@ -219,6 +223,8 @@ pub(crate) struct PerOrderly {
     listener: Box<dyn OrderlyListener>,
     suspend: Duration,
     rollback: Arc<AutoCommitRollback>,
+    /// The queues in whose current epoch a call has left its messages uncommitted.
+    uncommitted: Vec<QueueId>,
 }
 
 impl PerOrderly {
@@ -228,7 +234,7 @@ impl PerOrderly {
         rollback: &Arc<AutoCommitRollback>,
     ) -> Self {
         let suspend = suspend.clamp(SUSPEND_MIN, SUSPEND_MAX);
-        Self { listener, suspend, rollback: Arc::clone(rollback) }
+        Self { listener, suspend, rollback: Arc::clone(rollback), uncommitted: Vec::new() }
     }
 }
 
@@ -242,6 +248,10 @@ impl Work for PerOrderly {
             }
             status => status,
         };
+        let is_kept = !context.auto_commit && matches!(status, OrderlyStatus::Success);
+        if is_kept && !self.uncommitted.contains(&context.queue) {
+            self.uncommitted.push(context.queue);
+        }
         settle(call, status, &context, verdicts);
     }
 
@@ -252,7 +262,12 @@ impl Work for PerOrderly {
     }
 
     fn on_revoked(&mut self, queue: QueueId) {
+        self.uncommitted.retain(|other| *other != queue);
         self.listener.on_revoked(queue);
+    }
+
+    fn has_uncommitted(&self) -> bool {
+        !self.uncommitted.is_empty()
     }
 
     fn on_stop(&mut self) {

@@ -1,5 +1,7 @@
 //! Listeners with an instance of the user's type for each shard.
 
+use std::cell::Cell;
+
 use super::kinds::{Blocking, Orderly};
 use super::{
     BatchListener, Factory, Listener, OrderlyListener, PerBatch, PerMessage, creation_error,
@@ -9,6 +11,9 @@ use crate::outcome::BoxError;
 /// Creates one [`Listener`], [`BatchListener`] or [`OrderlyListener`] for each shard, so that it can
 /// keep state without a lock. In queue-locked mode, each queue has one. `make` gets the shard's
 /// index. It runs on the shard's thread, and again after a panic.
+///
+/// An instance without [`on_revoked`](Listener::on_revoked) is also replaced when a queue that it
+/// has handled is revoked, lost or reset, because another member may change what it has cached.
 ///
 /// `make` may return a `Result` with a [`BoxError`]. After an error it is retried with a backoff.
 /// Meanwhile the shard's messages wait without counting any attempt, and
@@ -91,4 +96,21 @@ instances! {
         Blocking::new(Factory::per_batch(move |shard| Ok(Box::new(PerBatch(make(shard)?)))))
     };
     OrderlyListener => Orderly, |make| Orderly::new(move |shard| Ok(Box::new(make(shard)?)));
+}
+
+thread_local! {
+    static RAN_DEFAULT_HOOK: Cell<bool> = const { Cell::new(false) };
+}
+
+/// The body of the default `on_revoked` hooks. A hook returns nothing, so only running it reveals
+/// whether a type has its own.
+pub(super) fn default_hook() {
+    RAN_DEFAULT_HOOK.set(true);
+}
+
+/// Runs an instance's `on_revoked` hook, and returns whether that is the default one.
+pub(crate) fn is_default_hook(hook: impl FnOnce()) -> bool {
+    RAN_DEFAULT_HOOK.set(false);
+    hook();
+    RAN_DEFAULT_HOOK.get()
 }

@@ -7,6 +7,8 @@ use keylane::{
 
 use crate::support::{Latch, Log, MS, Rig, SECOND, by_number, eventually, is_clean, problems, q};
 
+mod rebalances;
+
 /// The history of all instances. Each entry has a shard, an instance number and an event.
 type Lives = Log<(usize, usize, String)>;
 

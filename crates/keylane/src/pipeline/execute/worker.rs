@@ -342,17 +342,26 @@ impl Worker {
         loop {
             let mut shard = cell.shard.lock();
             let Some(queue) = shard.hooks.start_next() else { return shard };
+            let has_handled = shard.hooks.owes(queue);
             drop(shard);
             self.permit = None;
-            self.revoke(home, queue);
+            self.revoke(home, queue, has_handled);
         }
     }
 
+    /// Runs the listener's `on_revoked` hook, or drops an instance that has none and may have cached
+    /// data of the queue.
     #[cold]
-    fn revoke(&mut self, home: &ShardCell, queue: QueueId) {
-        if !self.factory.drops_on_revoke {
-            self.hook(home, "on_revoked", |listener| listener.on_revoked(queue));
-        } else if self.listener.is_some() {
+    fn revoke(&mut self, home: &ShardCell, queue: QueueId, has_handled: bool) {
+        let mut is_stale = self.factory.drops_on_revoke;
+        if !is_stale {
+            self.hook(home, "on_revoked", |listener| {
+                let lacks_hook = crate::listener::is_default_hook(|| listener.on_revoked(queue));
+                is_stale = lacks_hook && has_handled && !listener.has_uncommitted();
+            });
+        }
+        if is_stale && self.listener.is_some() {
+            self.run_stop_hook(home);
             self.drop_listener(home);
             self.defers_listener = true;
         }
