@@ -100,3 +100,43 @@ fn invalid_input_names_its_line_and_appends_nothing() {
     }
     assert_eq!(stored(&shell), [""; 0]);
 }
+
+#[test]
+fn a_bad_last_row_appends_nothing_however_much_larger_the_messages_are_than_the_input() {
+    let shell = Shell::new();
+    // Each message repeats the long name, so these rows become 40 MB and 300 MB.
+    let csv = |rows| format!("k,{}\r\n{}", "n".repeat(1_000), "a,1\r\n".repeat(rows));
+    let command = "log append log --topic t --input input --key k";
+    for rows in [40_000, 300_000] {
+        std::fs::write(shell.path("input"), csv(rows) + "bad\r\n").unwrap();
+        shell.fails(command, 3, &format!("(line {}); nothing was appended", rows + 2));
+    }
+    std::fs::write(shell.path("input"), csv(40_000)).unwrap();
+    shell.run(command, 0);
+    assert_eq!(stored(&shell).len(), 40_000);
+}
+
+#[test]
+fn input_above_the_atomic_size_is_appended_in_parts() {
+    let shell = Shell::new();
+    let lines = format!("{}\n", "x".repeat((1 << 20) - 1)).repeat(32);
+    let command = "log append log --topic t --input input";
+    std::fs::write(shell.path("input"), format!("{}\0", &lines[1..])).unwrap();
+    shell.fails(command, 3, "line 33: not valid text; convert the input to UTF-8; nothing was");
+    std::fs::write(shell.path("input"), format!("{lines}y\n\0")).unwrap();
+    shell.fails(command, 3, "; the first 32 messages were appended");
+    std::fs::write(shell.path("input"), format!("{lines}y\n")).unwrap();
+    assert_eq!(shell.json(command)[0]["appended"], 33);
+    assert_eq!(stored(&shell).len(), 65);
+}
+
+#[test]
+fn lines_without_a_key_keep_their_order_in_one_partition() {
+    let shell = Shell::new();
+    let lines: Vec<_> = (0..20).map(|n| format!(r#"{{"id":{},"step":{n}}}"#, n % 5)).collect();
+    for half in lines.chunks(10) {
+        std::fs::write(shell.path("input"), half.join("\n")).unwrap();
+        shell.run("log append log --topic t --input input", 0);
+    }
+    assert_eq!(stored(&shell), Vec::from_iter(lines.iter().map(|line| format!("-={line}"))));
+}

@@ -2,8 +2,9 @@
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
-use std::io::{BufRead, BufReader, Read};
+use std::io::{BufRead, BufReader, Cursor, Read};
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use clap::Args;
 use keylane_cli::csv::{QueueBy, Rows, decode};
@@ -14,8 +15,12 @@ use serde_json::value::RawValue;
 
 use crate::output::{Progress, note, print};
 
-/// Input of up to this many bytes is appended to the log atomically.
-const BATCH_BYTES: usize = 32 << 20;
+/// Input of up to this many bytes is validated before any of it is appended. Longer input is
+/// appended in batches of this size.
+const ATOMIC_BYTES: usize = 32 << 20;
+/// The size of a batch of validated input, whose messages can be many times as large as their CSV
+/// rows. It leaves room for the largest record in the log's largest batch.
+const VALIDATED_BATCH_BYTES: usize = 192 << 20;
 /// The maximum length of a line. The log refuses larger records.
 const LINE_MAX: u64 = 64 << 20;
 
@@ -48,27 +53,71 @@ pub(super) fn run(flags: &Flags, json: bool) -> Result {
             Err(error) => return Err(Failure::other(format!("read {name}"), error)),
         },
     };
-    let input =
-        decode::text(input).map_err(|error| Failure::other(format!("read {name}"), error))?;
-    let count = match &flags.key {
-        Some(key) => {
-            let mut input = BufReader::new(input);
-            if input.fill_buf().is_ok_and(looks_like_json) {
-                return Err(Failure::Usage(format!(
-                    "--key reads CSV, but {name} has JSON lines; use --key-field {key}"
-                )));
-            }
-            let rows = Rows::read(input, &name, key, &QueueBy::new(None, Some(1)))?;
-            let columns = columns(&rows, &name)?;
-            Writer::open(flags)?.fill(|writer| csv(rows, &columns, &name, writer))?
-        }
-        None => Writer::open(flags)?
-            .fill(|writer| lines(input, flags.key_field.as_deref(), &name, writer))?,
+    let unreadable = |error| Failure::other(format!("read {name}"), error);
+    let mut rest = decode::text(input).map_err(unreadable)?;
+    let mut start = Vec::new();
+    rest.by_ref().take(ATOMIC_BYTES as u64 + 1).read_to_end(&mut start).map_err(unreadable)?;
+    let count = if start.len() <= ATOMIC_BYTES {
+        let whole = Arc::<[u8]>::from(start);
+        let open = || Input::open(Cursor::new(Arc::clone(&whole)), &name, flags);
+        let trial = open()?;
+        Writer::open(flags, VALIDATED_BATCH_BYTES)?.fill(|writer| {
+            trial.read(&name, &mut |_| Ok(()))?;
+            open()?.read(&name, &mut |record| writer.push(record))
+        })?
+    } else {
+        let input = Input::open(Cursor::new(start).chain(rest), &name, flags)?;
+        Writer::open(flags, ATOMIC_BYTES)?
+            .fill(|writer| input.read(&name, &mut |record| writer.push(record)))?
     };
     print([match json {
         true => json!({ "topic": flags.topic, "appended": count }).to_string(),
         false => format!("appended {count} messages to {}", flags.topic),
     }])
+}
+
+/// Receives each message of the input.
+type Visit<'a> = &'a mut dyn FnMut(Record<'_>) -> Result;
+
+enum Input<'a> {
+    Csv { rows: Box<Rows>, columns: Vec<String> },
+    Lines { text: Box<dyn BufRead>, key_field: Option<&'a str> },
+}
+
+impl<'a> Input<'a> {
+    fn open(text: impl Read + 'static, file: &str, flags: &'a Flags) -> Result<Self> {
+        let mut text = Box::new(BufReader::new(text));
+        let Some(key) = &flags.key else {
+            return Ok(Self::Lines { text, key_field: flags.key_field.as_deref() });
+        };
+        if text.fill_buf().is_ok_and(looks_like_json) {
+            return Err(Failure::Usage(format!(
+                "--key reads CSV, but {file} has JSON lines; use --key-field {key}"
+            )));
+        }
+        let rows = Rows::read(text, file, key, &QueueBy::new(None, Some(1)))?;
+        Ok(Self::Csv { columns: columns(&rows, file)?, rows: Box::new(rows) })
+    }
+
+    /// Visits each message. Returns a description of the rows that were skipped, if any.
+    fn read(self, file: &str, visit: Visit<'_>) -> Result<Option<String>> {
+        match self {
+            Self::Csv { mut rows, columns } => {
+                csv(&mut rows, &columns, file, visit)?;
+                Ok(rows.skipped())
+            }
+            Self::Lines { text, key_field } => lines(text, key_field, file, visit).map(|()| None),
+        }
+    }
+}
+
+/// Creates a record. Those without a key share a partition, which keeps the input's order for any
+/// key that a consumer selects later.
+fn record<'a>(key: Option<&'a [u8]>, payload: &'a str, is_json: bool) -> Record<'a> {
+    const JSON: &[(&[u8], Option<&[u8]>)] = &[(b"content-type", Some(b"application/json"))];
+    let record = Record::new().with_payload(payload);
+    let record = record.with_headers(if is_json { JSON } else { &[] });
+    key.map_or(record.to_queue(0), |key| record.with_key(key))
 }
 
 /// Returns whether the input starts with `{"`, like a JSON object and unlike any CSV header.
@@ -88,7 +137,7 @@ fn columns(rows: &Rows, file: &str) -> Result<Vec<String>> {
     rows.names().map(column).collect()
 }
 
-fn csv(mut rows: Rows, columns: &[String], file: &str, writer: &mut Writer) -> Result {
+fn csv(rows: &mut Rows, columns: &[String], file: &str, visit: Visit<'_>) -> Result {
     let mut number = 0_u64;
     while let Some(row) = rows.next_row()? {
         number += 1;
@@ -101,16 +150,13 @@ fn csv(mut rows: Rows, columns: &[String], file: &str, writer: &mut Writer) -> R
                 members.push(format!("{name}:{}", json!(field)));
             }
         }
-        writer.push(row.key, format!("{{{}}}", members.join(",")).as_bytes(), true)?;
-    }
-    if let Some(skipped) = rows.skipped() {
-        note(&skipped);
+        visit(record(row.key, &format!("{{{}}}", members.join(",")), true))?;
     }
     Ok(())
 }
 
-fn lines(input: impl Read, field: Option<&str>, file: &str, writer: &mut Writer) -> Result {
-    let (mut input, mut line) = (BufReader::new(input), Vec::new());
+fn lines(mut input: impl BufRead, field: Option<&str>, file: &str, visit: Visit<'_>) -> Result {
+    let mut line = Vec::new();
     for number in 1_u64.. {
         let failed = |error: String| Failure::other(format!("{file}: line {number}"), error);
         line.clear();
@@ -131,7 +177,7 @@ fn lines(input: impl Read, field: Option<&str>, file: &str, writer: &mut Writer)
         let text = text.strip_suffix('\r').unwrap_or(text);
         if !text.trim_ascii().is_empty() {
             let key = field.map(|field| json_key(text, field)).transpose().map_err(failed)?;
-            writer.push(key.as_deref().map(str::as_bytes), text.as_bytes(), field.is_some())?;
+            visit(record(key.as_deref().map(str::as_bytes), text, field.is_some()))?;
         }
     }
     Ok(())
@@ -169,12 +215,13 @@ fn item<'a>(array: &'a RawValue, index: &str) -> Option<&'a RawValue> {
 struct Writer {
     producer: Producer,
     batch: Batch,
+    batch_bytes: usize,
     appended: u64,
     progress: Progress,
 }
 
 impl Writer {
-    fn open(Flags { folder, topic, partitions, .. }: &Flags) -> Result<Self> {
+    fn open(Flags { folder, topic, partitions, .. }: &Flags, batch_bytes: usize) -> Result<Self> {
         // Do not upgrade the log's format: an older release that writes to the log could then no
         // longer open it.
         let log = keylane_log::Options::new().upgrade(false).open(folder)?;
@@ -183,13 +230,18 @@ impl Writer {
         }
         let producer = log.producer(topic)?;
         let (batch, progress) = (producer.batch(), Progress::start("appending"));
-        Ok(Self { producer, batch, appended: 0, progress })
+        Ok(Self { producer, batch, batch_bytes, appended: 0, progress })
     }
 
     /// Runs `read`, appends the last batch, and returns the number of appended messages. An error
     /// says how many were appended before it occurred.
-    fn fill(mut self, read: impl FnOnce(&mut Self) -> Result) -> Result<u64> {
-        let result = read(&mut self).and_then(|()| self.flush());
+    fn fill(mut self, read: impl FnOnce(&mut Self) -> Result<Option<String>>) -> Result<u64> {
+        let result = read(&mut self).and_then(|skipped| {
+            if let Some(skipped) = skipped {
+                note(&skipped);
+            }
+            self.flush()
+        });
         match (result, self.appended) {
             (Ok(()), count) => Ok(count),
             (Err(error), 0) => Err(Failure::Other(format!("{error}; nothing was appended"))),
@@ -199,12 +251,9 @@ impl Writer {
         }
     }
 
-    fn push(&mut self, key: Option<&[u8]>, payload: &[u8], is_json: bool) -> Result {
-        const JSON: &[(&[u8], Option<&[u8]>)] = &[(b"content-type", Some(b"application/json"))];
-        let record = Record::new().with_payload(payload);
-        let record = record.with_headers(if is_json { JSON } else { &[] });
-        self.batch.push(&key.map_or(record, |key| record.with_key(key)))?;
-        if self.batch.bytes() >= BATCH_BYTES { self.flush() } else { Ok(()) }
+    fn push(&mut self, record: Record<'_>) -> Result {
+        self.batch.push(&record)?;
+        if self.batch.bytes() >= self.batch_bytes { self.flush() } else { Ok(()) }
     }
 
     fn flush(&mut self) -> Result {
