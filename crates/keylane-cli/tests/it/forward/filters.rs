@@ -30,18 +30,45 @@ fn command(endpoint: &Endpoint, filter: &str) -> String {
 }
 
 #[test]
-fn a_new_group_refuses_a_filter_that_passes_nothing_unless_it_is_rare() {
+fn a_new_group_refuses_a_near_miss_unless_it_is_rare() {
     let (shell, endpoint) = (Shell::new(), Endpoint::start(|_| status(200)));
-    append(&shell, 2_000, &[PAID, PLACED]);
-    for filter in ["field:typ=paid", "field:type=payed", "field:type=refunded", "header:type=paid"]
-    {
+    append(&shell, 2_000, &[PAID, PLACED, r#"{"type": "order.sent"}"#]);
+    for filter in [
+        "field:typ=paid",
+        "field:type=payed",
+        "header:type=paid",
+        "field:kind=paid",
+        "field:type=sent",
+        "field:type=order.snet",
+    ] {
         shell.fails(&command(&endpoint, filter), 2, "rare_selectors");
         let [report, _] = shell.run(&format!("{} --check", command(&endpoint, filter)), 1);
         assert!(report.contains("rare_selectors"), "{report}");
     }
     assert_eq!(Log::open(shell.path("log")).unwrap().groups("t").unwrap().len(), 0);
-    shell.forward(&endpoint.url, "--filter field:type=refunded", "rare_selectors = true");
+    shell.forward(&endpoint.url, "--filter field:type=payed", "rare_selectors = true");
     assert!(shell.output().contains("0 delivered, 2000 filtered"), "{}", shell.output());
+}
+
+#[test]
+fn a_new_group_starts_with_a_filter_for_an_event_type_that_is_not_produced_yet() {
+    let endpoint = Endpoint::start(|_| status(200));
+    for (produced, filter) in [
+        ("paid", "field:type=refunded"),
+        ("order.paid", "field:type=order.unpaid"),
+        ("OrderPaid", "field:type=OrderUnpaid"),
+        ("order.paid", "field:type=invoice.paid"),
+    ] {
+        let shell = Shell::new();
+        append(&shell, 100, &[&format!(r#"{{"type": "{produced}"}}"#), HEARTBEAT]);
+        let command = command(&endpoint, filter);
+        shell.run(&format!("{command} --check"), 0);
+        let [summary, _] = shell.run(&command, 0);
+        assert!(summary.contains("0 delivered, 100 filtered"), "{filter}: {summary}");
+    }
+    let shell = Shell::new();
+    append(&shell, 100, &[PAID, HEARTBEAT]);
+    shell.run(&command(&endpoint, "field:refunded=true"), 0);
 }
 
 #[test]

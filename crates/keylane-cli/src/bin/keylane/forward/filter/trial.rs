@@ -1,17 +1,18 @@
 //! Tries the filter on the topics' messages before the start, because a wrong one would commit all of
 //! them undelivered.
 //!
-//! A filter that passes nothing is refused only if it is evidently new: the group has not run yet,
-//! or the filter looks misspelled. Otherwise a quiet period could prevent a restart.
+//! A filter that passes nothing is refused only if it nearly passes a message. Otherwise it may just
+//! select an event type that is rare, or not produced yet.
 
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use keylane_service::rehearsal::Sampler;
 use keylane_service::{BoxError, Message, Settings};
+use serde::de::IgnoredAny;
 
 use super::advice::{FIX_OR_DECLARE, is_list};
-use super::{Condition, Filter, Subject};
+use super::{Condition, Filter, Subject, escape};
 use crate::forward::misses::{Level, Mismatch, Misses};
 
 /// The longest delay of a start. It ends at the first message that passes.
@@ -19,13 +20,13 @@ const TIME_MAX: Duration = Duration::from_secs(8);
 const SAMPLE_MAX: u64 = 10_000;
 /// The number of older messages that are searched before a filter is refused.
 const SEARCH_MAX: u64 = 200_000;
-/// Fewer messages say little about a filter, unless it looks misspelled.
-const SAMPLE_MIN: u64 = 20;
 /// The number of messages in which misspellings are sought, which takes a full parse.
 const COMPARED_MAX: u64 = 1_000;
 
 struct Trial<'a> {
     filter: &'a Filter,
+    /// Whether the group has not run yet, so that a refusal cannot prevent a restart.
+    is_new_group: bool,
     skipped: u64,
     /// Whether a message has passed, or could not be judged because the registry is unavailable.
     may_pass: bool,
@@ -45,11 +46,19 @@ impl Filter {
         if self.conditions.is_empty() || self.is_rare {
             return None;
         }
-        let present = self.conditions.keys().map(|_| Misses::default()).collect();
-        let mut trial =
-            Trial { filter: self, skipped: 0, may_pass: false, is_misspelled: false, present };
-        match trial.is_refused(settings, deadline) {
-            Ok(is_refused) => is_refused.then(|| trial.describe()),
+        let tried = Sampler::open(settings, deadline).and_then(|sampler| {
+            let mut trial = Trial {
+                filter: self,
+                is_new_group: sampler.is_new_group(),
+                skipped: 0,
+                may_pass: false,
+                is_misspelled: false,
+                present: self.conditions.keys().map(|_| Misses::default()).collect(),
+            };
+            Ok(trial.is_refused(sampler)?.then(|| trial.describe()))
+        });
+        match tried {
+            Ok(refusal) => refusal,
             Err(error) => {
                 log::warn!("the filter could not be tried on a sample of the messages: {error}");
                 None
@@ -81,15 +90,44 @@ impl Filter {
             },
         )
     }
+
+    /// Returns whether the message has a wanted value with or without a prefix such as `order.`, or
+    /// lacks the subject and has that value in another header or field.
+    fn has_elsewhere(&self, subject: &Subject, condition: &Condition, message: &Message) -> bool {
+        let value_of = |subject: &Subject| {
+            let value = self.value(subject, message).ok()??;
+            Some(String::from_utf8_lossy(&value).into_owned())
+        };
+        if let Some(value) = value_of(subject) {
+            let extends = |long: &str, short: &str| resemble(last_segment(long), short);
+            let mut wanted = condition.one_of.iter();
+            return wanted.any(|wanted| extends(wanted, &value) || extends(&value, wanted));
+        }
+        let name = last_segment(subject.describe().1);
+        let kinds =
+            [Subject::Header(name.to_owned()), Subject::field(format!("/{}", escape(name)))];
+        let is_wanted_at = |other: &Subject| {
+            value_of(other).is_some_and(|value| condition.one_of.contains(&value))
+        };
+        if kinds.iter().any(is_wanted_at) {
+            return true;
+        }
+        // Unrelated fields share numbers and booleans by chance.
+        let is_word = |wanted: &String| serde_json::from_str::<IgnoredAny>(wanted).is_err();
+        condition.one_of.iter().all(is_word)
+            && kinds.iter().any(|kind| {
+                let names = self.names(kind, message);
+                let mut names = names.iter().filter_map(|name| str::from_utf8(name).ok());
+                names.any(|name| is_wanted_at(&kind.renamed(name)))
+            })
+    }
 }
 
 impl Trial<'_> {
-    fn is_refused(&mut self, settings: Settings, deadline: Instant) -> Result<bool, BoxError> {
-        let mut sampler = Sampler::open(settings, deadline)?;
+    fn is_refused(&mut self, mut sampler: Sampler) -> Result<bool, BoxError> {
         for limit in [SAMPLE_MAX, SEARCH_MAX] {
             let is_complete = sampler.read(limit, |message| self.add(message))?;
-            let is_untried = sampler.is_new_group() && self.skipped >= SAMPLE_MIN;
-            if self.may_pass || !(is_untried || self.is_misspelled) {
+            if self.may_pass || !self.is_misspelled {
                 return Ok(false);
             }
             if !is_complete {
@@ -130,13 +168,16 @@ impl Trial<'_> {
         }
         if !self.is_misspelled && self.skipped <= COMPARED_MAX && message.payload().is_some() {
             let mut conditions = filter.conditions.iter();
-            self.is_misspelled = conditions
-                .all(|(subject, condition)| filter.nearly_meets(subject, condition, message));
+            self.is_misspelled = conditions.all(|(subject, condition)| {
+                filter.nearly_meets(subject, condition, message)
+                    || (self.is_new_group && filter.has_elsewhere(subject, condition, message))
+            });
         }
     }
 
     fn describe(&self) -> Mismatch {
         let mut what = format!("the filter passes none of {} sampled messages", self.skipped);
+        what += ", but nearly matches some";
         for (subject, present) in self.filter.conditions.keys().zip(&self.present) {
             if !present.has_matched() {
                 let (kind, name) = subject.describe();
@@ -152,15 +193,37 @@ fn last_segment(name: &str) -> &str {
 }
 
 /// Returns whether one text could be a misspelling of the other. Texts that differ in a digit or in
-/// their first letter usually mean different things, as `eu-1` and `eu-2` or `paid` and `unpaid` do.
+/// a word's first letter usually mean different things, as `eu-1` and `eu-2` or `order.paid` and
+/// `order.unpaid` do.
 fn resemble(one: &str, other: &str) -> bool {
-    let [one, other] = [one, other].map(|text| text.trim().to_lowercase());
+    let common = common_words(one, other);
+    let [one, other] = [one, other].map(|text| text[common..].trim().to_lowercase());
     let edits_max = one.len().max(other.len()).saturating_sub(3).min(2);
     let digits = |text: &str| text.replace(|character: char| !character.is_ascii_digit(), "");
     one.len().abs_diff(other.len()) <= edits_max
         && one.chars().next() == other.chars().next()
         && digits(&one) == digits(&other)
         && strsim::osa_distance(&one, &other) <= edits_max
+}
+
+/// Returns the length of the whole words with which both texts start. A word ends after a separator,
+/// or before a capital letter.
+fn common_words(one: &str, other: &str) -> usize {
+    let mut length = 0;
+    let mut follows_separator = false;
+    let mut follows_lower_case = false;
+    for ((at, own), theirs) in one.char_indices().zip(other.chars()) {
+        if follows_separator || (follows_lower_case && own.is_uppercase() && theirs.is_uppercase())
+        {
+            length = at;
+        }
+        if own != theirs {
+            break;
+        }
+        follows_separator = !own.is_alphanumeric();
+        follows_lower_case = own.is_lowercase();
+    }
+    length
 }
 
 #[cfg(test)]
