@@ -109,7 +109,7 @@ groups:
           description: "Health has the details."
 
       - alert: KeylaneMisconfigured
-        expr: keylane_problems{kind=~"key_missing|keys_never_repeat|key_changed|keys_merged|tombstones_unordered|tenant_missing|selector"} > 0
+        expr: keylane_problems{kind=~"key_missing|keys_never_repeat|key_changed|keys_merged|keys_spread|tombstones_unordered|tenant_missing|selector"} > 0
         for: 5m
         labels: {severity: page}
         annotations:

@@ -22,6 +22,7 @@ pub mod rehearsal;
 mod report;
 mod sample;
 mod sampler;
+pub(crate) mod spread;
 pub(crate) mod start;
 mod states;
 mod threads;

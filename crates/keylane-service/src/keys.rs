@@ -14,11 +14,13 @@ use crate::schema::SchemaRegistry;
 use crate::{Error, Settings};
 pub(crate) use absence::Absence;
 pub(crate) use doubts::Doubts;
+pub(crate) use spread::Spread;
 pub(crate) use watch::KeyWatch;
 pub(crate) use watches::Watches;
 
 mod absence;
 mod doubts;
+mod spread;
 mod watch;
 mod watches;
 
@@ -34,6 +36,7 @@ pub(crate) struct KeySettings {
     barrier_field: Option<Field>,
     allows_keyless: bool,
     allows_unique: bool,
+    allows_spread: bool,
     has_rare_selectors: bool,
     has_tombstone_barriers: bool,
 }
@@ -52,6 +55,7 @@ impl KeySettings {
             barrier_field,
             allows_keyless: ignores_keys || settings.layer("no_key").is_some(),
             allows_unique: settings.take("unique_keys")? == Some(true) || ignores_keys,
+            allows_spread: settings.take("spread_keys")? == Some(true),
             has_rare_selectors: settings.take("rare_selectors")? == Some(true),
             // The forwarder's setting `skip_tombstones` also disables these barriers, because
             // skipped tombstones need no ordering.
@@ -66,6 +70,7 @@ impl KeySettings {
             barrier_field,
             allows_keyless,
             allows_unique,
+            allows_spread,
             has_rare_selectors,
             has_tombstone_barriers,
         } = self;
@@ -75,6 +80,7 @@ impl KeySettings {
             barrier_field,
             allows_keyless,
             allows_unique,
+            allows_spread,
             has_rare_selectors,
             has_tombstone_barriers,
             changes: OnceLock::new(),
@@ -125,6 +131,7 @@ pub(crate) struct Keys {
     /// keys.
     pub(crate) allows_keyless: bool,
     pub(crate) allows_unique: bool,
+    pub(crate) allows_spread: bool,
     /// Whether the field or header that selects barriers or origin ids may be missing from all
     /// sampled messages.
     pub(crate) has_rare_selectors: bool,
@@ -196,6 +203,11 @@ impl Keys {
         matches!(self.routing.key, None | Some(Field::Key))
     }
 
+    /// Returns whether producers must partition by `key_field` or `key_header`.
+    pub(crate) fn expects_partitioning(&self) -> bool {
+        !self.is_own_key() && !self.allows_unique && !self.allows_spread
+    }
+
     /// Returns whether each message should have `key_field` or `key_header`, so that one without it
     /// is a barrier.
     pub(crate) fn requires_key(&self) -> bool {
@@ -258,6 +270,14 @@ impl Keys {
         };
         format!(
             "{fix}; if keys are meant to be unique or to repeat rarely, set unique_keys to true"
+        )
+    }
+
+    pub(crate) fn fix_for_spread(&self) -> String {
+        format!(
+            "have the producers partition by the {}; if order within each partition is enough, set \
+             spread_keys to true",
+            self.key_name()
         )
     }
 

@@ -25,7 +25,7 @@ use crate::service::hooks::{Amend, Skips};
 use crate::source::{Observed, Sink};
 use crate::state::gate::Gate;
 use crate::{Error, Settings};
-pub(crate) use plan::{EnginePlan, OPEN_MAX, Origin, Plan, SHARDS};
+pub(crate) use plan::{EnginePlan, OPEN_MAX, Origin, Plan, SHARDS, States};
 use signals::Signals;
 pub(crate) use wiring::{Wiring, start};
 
@@ -178,12 +178,13 @@ impl Launch {
         let (source, sink, broker) = match origin {
             Origin::Program(source) => (source, None, None),
             Origin::Settings(broker) => {
+                check::spread::refuse_new_group(&*broker, &engine)?;
                 let (source, sink) = broker.open(&engine.settings)?;
                 log::info!("source: {}", broker.name());
                 (source, sink, Some(broker))
             }
         };
-        let source = with_delay(engine.subscription.without_own_topics(source), delay);
+        let source = with_delay(source, delay);
         let gate = Arc::new(Gate::new(source.waker()));
         let (mut source, membership) = engine.state.start(source, Arc::clone(&gate))?;
         if let Some(registry) = &engine.watches.common().keys().routing.registry {

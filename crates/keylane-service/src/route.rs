@@ -120,6 +120,13 @@ impl<S> Route<S> {
         self.set_default("dead_letter_topic", topic)
     }
 
+    /// Replaces a waiting message of this route by [the next one of its
+    /// key](keylane::ConsumerBuilder::newest_per_key). Each message counts as a complete state,
+    /// unless [`Service::newest_per_key`](crate::Service::newest_per_key) selects the states.
+    pub fn newest_per_key(self) -> Self {
+        self.set_default("newest_per_key", true)
+    }
+
     /// Splits the route into what the settings need, its decoder, and its handler.
     pub(crate) fn into_parts(
         self,

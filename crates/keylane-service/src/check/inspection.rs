@@ -45,7 +45,7 @@ pub(super) struct Inspection {
     watches: Arc<Watches>,
     verify: Verify,
     /// The predicate of `newest_per_key`, or `None` if that setting is off.
-    is_state: Option<Arc<crate::launch::IsState>>,
+    is_state: Option<Arc<crate::launch::States>>,
     rehearsal: Option<Arc<dyn Rehearsal>>,
     /// Whether the forwarder would post payloads undecoded only because `payload_format` is not
     /// set.

@@ -12,7 +12,9 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::origins::Origins;
 use super::{Finding, Verify};
-use crate::keys::{Absences, Doubts, FIX_FOR_ORIGIN, Keys, REPEAT_SAMPLE_MIN, hardly_repeat};
+use crate::keys::{
+    Absences, Doubts, FIX_FOR_ORIGIN, Keys, REPEAT_SAMPLE_MIN, Spread, hardly_repeat,
+};
 
 /// The call duration that the speed-up prediction assumes. It affects the result only if the
 /// predicted throughput reaches the prediction's upper limit.
@@ -81,6 +83,7 @@ pub(super) struct Tally<'a> {
     keyless: Lacking,
     tenantless: Lacking,
     doubts: Doubts,
+    spread: Spread,
     absences: Absences,
     origins: Origins<'a>,
     barriers: usize,
@@ -109,6 +112,7 @@ impl<'a> Tally<'a> {
             keyless: Lacking::default(),
             tenantless: Lacking::default(),
             doubts: Doubts::default(),
+            spread: Spread::default(),
             absences: Absences::default(),
             origins: Origins::new(&keys.routing),
             barriers: 0,
@@ -163,7 +167,7 @@ impl<'a> Tally<'a> {
         let routing = &self.keys.routing;
         let error = match catch_unwind(AssertUnwindSafe(|| (self.verify)(message))) {
             Ok(Ok(())) => routing.check(message).err().map(|reason| format!(": {reason}")),
-            Ok(Err(error)) => Some(format!(": {error:#}")),
+            Ok(Err(error)) => Some(keylane::without_values(format!(": {error:#}"))),
             Err(_) => Some(": the decoder has panicked".to_owned()),
         };
         self.undecodable.add(message, error.as_deref());
@@ -193,6 +197,7 @@ impl<'a> Tally<'a> {
         self.distinct.extend(identity.as_deref().map(xxh3_64));
         self.absences.add(self.keys, message);
         self.origins.add(message);
+        self.spread.add(self.keys, message);
         self.barriers += usize::from(self.keys.is_barrier(message));
         self.sample.push(partition, identity.as_deref(), message.size());
     }
@@ -215,7 +220,7 @@ impl<'a> Tally<'a> {
         let prediction = predict(&self.sample, &[concurrency], HANDLER_TIME)[0];
         let stats = KeyStats::new(self.sample);
         of_keys.extend(repeats(topic, keys, &stats, self.rarity));
-        of_keys.extend(partitions(topic, keys, &stats));
+        of_keys.extend(partitions(topic, keys, &stats, &self.spread));
         let speed_up = prediction.speed_up;
         let what = format!(
             "{topic}: expect {speed_up:.1}× the throughput of per-partition ordering, at a \
@@ -345,7 +350,7 @@ fn repeats(topic: &str, keys: &Keys, stats: &KeyStats, rarity: Rarity) -> Option
     Some(finding.with_facts(json!({ "topic": topic, "messages": keyed, "keys": stats.keys })))
 }
 
-fn partitions(topic: &str, keys: &Keys, stats: &KeyStats) -> Option<Finding> {
+fn partitions(topic: &str, keys: &Keys, stats: &KeyStats, spread: &Spread) -> Option<Finding> {
     let (spanning, repeating) =
         (stats.keys_in_several_partitions, stats.keys - stats.keys_seen_once);
     if spanning == 0 {
@@ -355,10 +360,14 @@ fn partitions(topic: &str, keys: &Keys, stats: &KeyStats) -> Option<Finding> {
         "{topic}: {spanning} of the {repeating} keys that repeat occur in several partitions, and \
          are ordered only within each"
     );
-    let fix = format!("have the producers partition by the {}", keys.key_name());
-    // It is a fault only if most keys occur in several partitions, which suggests that the producer
-    // does not partition by the key. Adding partitions moves only some keys.
-    let finding = match spanning * 2 > repeating && !keys.allows_unique {
+    let fix = keys.fix_for_spread();
+    // A selected key is a fault if the start would refuse it. The message's own key is one if most
+    // keys occur in several partitions, which suggests that the producer ignores it.
+    let is_fault = match keys.is_own_key() {
+        true => spanning * 2 > repeating && !keys.allows_unique && !keys.allows_spread,
+        false => spread.problem().is_some(),
+    };
+    let finding = match is_fault {
         true => Finding::fault("partitions", what, fix),
         false => Finding::warning("partitions", what, fix),
     };

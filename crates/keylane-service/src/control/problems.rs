@@ -9,7 +9,7 @@ use crate::protocol::{self, Health};
 
 /// The problem kinds that the service adds to the engine's. A test checks that the manual has a
 /// remedy for each, and either an alert or a reason why there is none.
-pub(super) const KINDS: [&str; 9] = [
+pub(super) const KINDS: [&str; 10] = [
     "rules_file",
     "state_topic",
     "state_lost",
@@ -17,6 +17,7 @@ pub(super) const KINDS: [&str; 9] = [
     "key_changed",
     "tombstones_unordered",
     "keys_merged",
+    "keys_spread",
     "selector",
     "unused_filter",
 ];

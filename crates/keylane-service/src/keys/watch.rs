@@ -15,7 +15,7 @@ use keylane::source::analysis::Share;
 use keylane::{Bytes, Message};
 use parking_lot::Mutex;
 
-use super::{Absences, Doubts, FIX_FOR_ORIGIN, Keys, replay_advice};
+use super::{Absences, Doubts, FIX_FOR_ORIGIN, Keys, Spread, replay_advice};
 use crate::admin::Problem;
 use crate::check::Verify;
 use crate::field::{Found, key_of};
@@ -47,6 +47,10 @@ struct Topic {
     tenantless: Share,
     absences: Absences,
     doubts: Doubts,
+    /// The evidence of spread keys, and when its collection began.
+    spread: (Spread, Instant),
+    /// The latest problem with spread keys, and when it was detected.
+    spread_problem: Option<(String, Instant)>,
     /// When each kind of key issue was first detected.
     doubted_at: BTreeMap<&'static str, Instant>,
     /// The kinds of problems that were logged.
@@ -113,7 +117,7 @@ impl KeyWatch {
             && !self.is_malformed(message)
     }
 
-    fn is_skipped(&self, message: &Message) -> bool {
+    pub(crate) fn is_skipped(&self, message: &Message) -> bool {
         self.skips.as_ref().is_some_and(|skips| skips(message))
     }
 
@@ -168,7 +172,11 @@ impl KeyWatch {
             return;
         }
         let topic = topics.entry(name).or_insert_with(|| Topic::new(now));
-        let count = topic.take_budget(messages.len(), now);
+        if now - topic.examined.0 >= Duration::from_secs(1) {
+            topic.examined = (now, 0);
+            self.judge_spread(name, topic, now);
+        }
+        let count = topic.take_budget(messages.len());
         if count == 0 {
             return;
         }
@@ -191,11 +199,36 @@ impl KeyWatch {
         if let Some(is_lacking) = self.keys.lacks_tenant(message) {
             topic.tenantless.add(is_lacking);
         }
+        if self.keys.expects_partitioning() && !self.is_skipped(message) {
+            topic.spread.0.add(&self.keys, message);
+        }
+    }
+
+    /// Records a problem with spread keys. The evidence is then collected anew, so that the problem
+    /// ends after the producers are fixed. So is a thinned sample, which would get ever thinner.
+    fn judge_spread(&self, name: &str, topic: &mut Topic, now: Instant) {
+        let (spread, since) = &topic.spread;
+        let problem = spread.problem();
+        if problem.is_some() || (spread.is_thinned() && now - *since >= MISSING_LASTS) {
+            topic.spread = (Spread::default(), now);
+        }
+        topic.spread_problem.take_if(|(_, at)| now - *at >= MISSING_LASTS);
+        if let Some(what) = problem {
+            let what = format!("{name}: {what}: {}", self.keys.fix_for_spread());
+            if topic.spread_problem.is_none() {
+                log::error!("{what}");
+            }
+            topic.spread_problem = Some((what, now));
+        }
     }
 
     pub(crate) fn problems(&self) -> Vec<Problem> {
         let mut problems = Vec::new();
-        for (name, topic) in &*self.topics.lock() {
+        for (name, topic) in &mut *self.topics.lock() {
+            self.judge_spread(name, topic, Instant::now());
+            if let Some((what, _)) = &topic.spread_problem {
+                problems.push(Problem { kind: "keys_spread", what: what.clone() });
+            }
             let is_expected = |it: &Problem| it.kind == "selector" && self.keys.has_rare_selectors;
             problems
                 .extend(self.topic_problems(name, topic).into_iter().filter(|it| !is_expected(it)));
@@ -285,6 +318,8 @@ impl Topic {
             tenantless: Share::default(),
             absences: Absences::default(),
             doubts: Doubts::default(),
+            spread: (Spread::default(), now),
+            spread_problem: None,
             doubted_at: BTreeMap::new(),
             logged: BTreeSet::new(),
         }
@@ -300,10 +335,7 @@ impl Topic {
     }
 
     /// Returns how many of these messages may be examined now.
-    fn take_budget(&mut self, messages: usize, now: Instant) -> usize {
-        if now - self.examined.0 >= Duration::from_secs(1) {
-            self.examined = (now, 0);
-        }
+    fn take_budget(&mut self, messages: usize) -> usize {
         let count = messages.min(EXAMINED_MAX - self.examined.1);
         self.examined.1 += count;
         count

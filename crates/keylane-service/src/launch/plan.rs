@@ -13,7 +13,7 @@ use crate::keys::{KeySettings, KeyWatch, Watches};
 use crate::listeners::Listeners;
 use crate::memory::Budgets;
 use crate::options::EngineOptions;
-use crate::route::RoutePlans;
+use crate::route::{PerRoute, RoutePlans};
 use crate::rules::{Controls, Limits};
 use crate::service::hooks::{Amend, amended};
 use crate::settings::Time;
@@ -72,10 +72,32 @@ pub(crate) struct EnginePlan {
     pub(crate) workers: usize,
     options: EngineOptions,
     /// The predicate of `newest_per_key`, or `None` if that setting is off.
-    pub(crate) is_state: Option<Arc<IsState>>,
+    pub(crate) is_state: Option<Arc<States>>,
     sink: Option<Sink>,
     amend: Option<Amend>,
     customize: Option<Customize>,
+}
+
+/// Selects the messages to which `newest_per_key` applies.
+pub(crate) struct States {
+    is_on: PerRoute<bool>,
+    function: Option<IsState>,
+}
+
+impl States {
+    /// Returns `None` if the setting is off everywhere.
+    fn new(is_on: PerRoute<bool>, function: Option<IsState>) -> Option<Self> {
+        let is_used = is_on.in_use().any(|is_on| *is_on);
+        is_used.then_some(Self { is_on, function })
+    }
+
+    pub(crate) fn applies_to(&self, topic: &str) -> bool {
+        *self.is_on.of_topic(topic)
+    }
+
+    pub(crate) fn accepts(&self, message: &keylane::Message) -> bool {
+        *self.is_on.of(message) && self.function.as_ref().is_none_or(|is_state| is_state(message))
+    }
 }
 
 impl Plan {
@@ -114,8 +136,8 @@ impl Plan {
         let rules_file: Option<PathBuf> = settings.take("rules_file")?;
         let levels = settings.take("level_on_stop")? != Some(false);
         let delay = read_delay(&mut settings)?;
-        let keeps_newest = settings.take("newest_per_key")? == Some(true);
-        let is_state = keeps_newest.then(|| parts.is_state.unwrap_or_else(|| Box::new(|_| true)));
+        let keeps_newest = routes.newest_per_key(&mut settings, parts.is_state.is_some())?;
+        let is_state = States::new(keeps_newest, parts.is_state);
         if routes.has_key_field() {
             schemas.require();
         }
@@ -177,7 +199,7 @@ impl EnginePlan {
         if let Some(is_state) = self.is_state.clone() {
             let watches = Arc::clone(&self.watches);
             builder = builder.newest_per_key(move |message| {
-                is_state(message) && watches.of(message).may_be_state(message)
+                is_state.accepts(message) && watches.of(message).may_be_state(message)
             });
         }
         if let Some(sink) = self.sink.take().or(sink) {

@@ -6,7 +6,7 @@ use std::num::NonZeroUsize;
 use keylane::{IndependentTopic, Mode};
 use serde::de::IgnoredAny;
 
-use super::{Shape, topic_routes};
+use super::{PerRoute, Shape, topic_routes};
 use crate::field::Field;
 use crate::launch::{OPEN_MAX, SHARDS};
 use crate::options::field;
@@ -35,6 +35,7 @@ struct Table {
     _key_header: Option<IgnoredAny>,
     concurrency: Option<NonZeroUsize>,
     dead_letter_topic: Option<String>,
+    newest_per_key: Option<bool>,
 }
 
 /// One route's parsed settings.
@@ -43,6 +44,8 @@ pub(crate) struct RoutePlan {
     /// `None` if the route has the service's key, and `Some(None)` for the message's own key.
     key: Option<Option<Field>>,
     dead_letter_topic: Option<String>,
+    /// `None` if the route has the service's setting.
+    newest_per_key: Option<bool>,
 }
 
 /// The routes of a service; none if it has a single handler.
@@ -165,6 +168,26 @@ impl RoutePlans {
         }
     }
 
+    /// Reads the service's `newest_per_key`, and returns where it is on. `has_function` tells whether
+    /// the program selects the states, and so can tell the routes apart.
+    pub(crate) fn newest_per_key(
+        &self,
+        settings: &mut Settings,
+        has_function: bool,
+    ) -> Result<PerRoute<bool>, Error> {
+        let common = settings.take("newest_per_key")? == Some(true);
+        if let [first, _, ..] = &self.0[..]
+            && common
+            && !has_function
+        {
+            let example = setting(first.topic(), "newest_per_key");
+            return Err(topic_routes::newest_per_key_error(settings, &example));
+        }
+        let of_route =
+            |route: &RoutePlan| (route.topic().to_owned(), route.newest_per_key.unwrap_or(common));
+        Ok(PerRoute::new(common, self.iter().map(of_route)))
+    }
+
     /// Returns whether a route looks up its key in payloads.
     pub(crate) fn has_key_field(&self) -> bool {
         self.iter().any(|route| matches!(route.key, Some(Some(Field::Json(_)))))
@@ -204,7 +227,9 @@ impl RoutePlan {
         }
         let is_off = |kind| settings.is_off(&format!("{prefix}_{kind}"));
         let key = (key.is_some() || is_off("field") || is_off("header")).then_some(key);
-        Ok(Self { engine, key, dead_letter_topic: table.and_then(|table| table.dead_letter_topic) })
+        let newest_per_key = table.as_ref().and_then(|table| table.newest_per_key);
+        let dead_letter_topic = table.and_then(|table| table.dead_letter_topic);
+        Ok(Self { engine, key, dead_letter_topic, newest_per_key })
     }
 
     pub(crate) fn topic(&self) -> &str {

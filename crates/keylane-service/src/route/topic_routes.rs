@@ -50,3 +50,13 @@ pub fn require_routes(
     let problem = format!("the topic {topic:?} has no route; add one, or {alternative}");
     Err(settings.invalid("topic", problem))
 }
+
+/// Returns the error for `newest_per_key` outside a route, if there are several. `example` is the
+/// name of one route's setting.
+pub fn newest_per_key_error(settings: &Settings, example: &str) -> Error {
+    let problem = format!(
+        "it would drop messages of every route; set it only for the routes whose messages are \
+         complete states, as in {example}"
+    );
+    settings.invalid("newest_per_key", problem)
+}

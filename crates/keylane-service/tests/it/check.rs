@@ -183,3 +183,13 @@ fn a_forgotten_broker_is_a_warning_in_the_check_and_at_the_start() {
     crate::fixture::try_start(forgotten().run((), async |_, _| Outcome::Done)).unwrap_err();
     assert!(crate::fixture::logged().contains(TEXT));
 }
+
+#[test]
+fn the_report_omits_the_value_that_a_decoder_quotes() {
+    let folder = tempfile::tempdir().unwrap();
+    fill_log(folder.path(), [Record::new().with_key("k").with_payload(r#""4111 1111""#)]);
+    let own = service(folder.path(), &[]).decode(|json| serde_json::from_slice::<i64>(json));
+    for (_, report) in [check(own), check(service(folder.path(), &[]).json::<i64>())] {
+        assert!(report.contains("offset 0: invalid type, expected i64 at line 1"), "{report}");
+    }
+}

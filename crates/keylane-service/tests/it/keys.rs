@@ -6,6 +6,7 @@ mod missing;
 mod origin;
 mod queues;
 mod released;
+mod spread;
 
 use std::sync::Arc;
 

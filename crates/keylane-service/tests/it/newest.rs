@@ -1,9 +1,10 @@
 //! The setting `newest_per_key`.
 
-use keylane_service::{Call, Outcome, Service};
+use keylane::QueueId;
+use keylane_service::{Bytes, Call, Error, Outcome, Route, Service};
 use serde_json::Value;
 
-use crate::fixture::{Member, Seen, Topic, try_start};
+use crate::fixture::{Member, Seen, Topic, queue, try_start};
 
 const ON: (&str, &str) = ("newest_per_key", "true");
 
@@ -64,4 +65,72 @@ fn spill_is_refused_by_name() {
         error.is_settings() && text.contains("newest_per_key") && text.contains("with spill"),
         "{text}"
     );
+}
+
+/// Consumes 100 messages of one key in each of the routes `hooks` and `orders`. Returns the number
+/// of calls of each.
+fn calls(
+    all: &[(&str, &str)],
+    prepare: fn(Service, Route<Seen<QueueId>>) -> (Service, Route<Seen<QueueId>>),
+) -> Result<[usize; 2], Error> {
+    let topic = Topic::new();
+    let queues = [queue(0), QueueId::new("orders", 0)];
+    topic.script.assign(queues[1]);
+    for queue in queues {
+        (0..100).for_each(|_| _ = topic.script.produce(queue, "a", "1"));
+    }
+    let route = || {
+        Route::bytes(async |_: Bytes, call: Call<Seen<QueueId>>| {
+            call.lock().push(call.message().queue());
+            Outcome::Done
+        })
+    };
+    let seen = Seen::default();
+    let (service, hooks) = prepare(topic.service(all), route());
+    let routes = service.route("hooks", hooks).route("orders", route());
+    let member = Member(try_start(routes.run(Seen::clone(&seen)))?);
+    let finished = |metrics: keylane::Metrics| metrics.succeeded + metrics.superseded;
+    keylane_testkit::wait::until("the end", || finished(member.metrics()) == 200);
+    member.stop();
+    Ok(queues.map(|queue| seen.lock().iter().filter(|called| **called == queue).count()))
+}
+
+#[test]
+fn a_routes_setting_drops_nothing_of_another_route() {
+    let plain = |service, route| (service, route);
+    let [hooks, orders] = calls(&[("routes.hooks.newest_per_key", "true")], plain).unwrap();
+    assert!(hooks < 100 && orders == 100, "{hooks}, {orders}");
+}
+
+#[test]
+fn the_bare_setting_is_refused_with_several_routes_but_not_with_one() {
+    let error = calls(&[ON], |service, route| (service, route)).unwrap_err();
+    let text = error.to_string();
+    assert!(error.is_settings() && text.contains("routes.hooks.newest_per_key"), "{text}");
+
+    let topic = Topic::new();
+    (0..100).for_each(|_| topic.send("a", "1"));
+    let route = Route::bytes(async |_: Bytes, _: Call<()>| Outcome::Done);
+    let member = Member::start(topic.service(&[ON]).route("hooks", route).run(()));
+    topic.await_commit(100);
+    assert!(member.metrics().superseded > 0);
+    member.stop();
+}
+
+#[test]
+fn a_programs_function_selects_the_states_of_the_routes_that_do_not_turn_it_off() {
+    let of_hooks = |service: Service, route| {
+        (service.newest_per_key(|message| message.topic() == "hooks"), route)
+    };
+    let [hooks, orders] = calls(&[], of_hooks).unwrap();
+    assert!(hooks < 100 && orders == 100, "{hooks}, {orders}");
+    assert_eq!(calls(&[("routes.hooks.newest_per_key", "false")], of_hooks).unwrap(), [100, 100]);
+}
+
+#[test]
+fn a_routes_method_turns_it_on_and_its_setting_off() {
+    let on = |service, route: Route<_>| (service, route.newest_per_key());
+    let [hooks, orders] = calls(&[], on).unwrap();
+    assert!(hooks < 100 && orders == 100, "{hooks}, {orders}");
+    assert_eq!(calls(&[("routes.hooks.newest_per_key", "false")], on).unwrap(), [100, 100]);
 }

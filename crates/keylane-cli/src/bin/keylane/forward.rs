@@ -351,7 +351,10 @@ fn launch(
     let mut service = payloads.service(settings).count_filtered(filter.filtered());
     if keeps_newest {
         let filter = Arc::clone(&filter);
-        service = service.newest_per_key(move |message| filter.would_pass(message) == Some(true));
+        let routes = Arc::clone(&routes);
+        service = service.newest_per_key(move |message| {
+            routes.has_states(message.topic()) && filter.would_pass(message) == Some(true)
+        });
     }
     let excerpts = Arc::clone(&endpoint.excerpts);
     let service = service.amend_dead_letters(move |letter| excerpts.add_to(letter));

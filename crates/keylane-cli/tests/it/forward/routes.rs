@@ -220,3 +220,49 @@ fn only_a_message_that_is_sent_supersedes_another() {
         assert_eq!(sent, [1, 4, 7]);
     }
 }
+
+#[test]
+fn newest_per_key_is_set_per_route_if_routes_select_topics() {
+    let (shell, endpoint) = (Shell::new(), Endpoint::start(|_| status(204)));
+    std::fs::write(shell.path("input"), "{\"k\": 1}\n".repeat(100)).unwrap();
+    for topic in ["states", "events"] {
+        shell.run(&format!("log append log --topic {topic} --key-field k --input input"), 0);
+    }
+    let command = |route: &str, options: &str| {
+        let url = &endpoint.url;
+        let settings =
+            format!("to = '{url}/events'\nroutes.a = {{ to = '{url}/states', {route} }}");
+        std::fs::write(shell.path("forward.toml"), settings).unwrap();
+        format!(
+            "forward --log log --topic states,events --group g --admin false \
+             --probes false --stop-at-end --config forward.toml {options}"
+        )
+    };
+    shell.fails(&command("topics = ['states']", "--newest-per-key"), 2, "routes.a.newest_per_key");
+    let by_tenant = command("tenants = ['1'], newest_per_key = true", "--tenant-field k");
+    shell.fails(&by_tenant, 2, "only for routes that select topics");
+
+    shell.run(&command("topics = ['states'], newest_per_key = true", ""), 0);
+    let requests = endpoint.requests();
+    let count = |path| requests.iter().filter(|request| request.line.contains(path)).count();
+    assert!(count("/states") < 100 && count("/events") == 100, "{}", requests.len());
+}
+
+#[test]
+fn a_key_field_is_refused_if_the_producers_partition_by_another_field() {
+    let (shell, endpoint) = (Shell::new(), Endpoint::start(|_| status(204)));
+    let line = |n: u32| format!(r#"{{"id": {n}, "order": {}, "type": "a"}}"#, n % 21);
+    std::fs::write(shell.path("input"), Vec::from_iter((0..105).map(line)).join("\n")).unwrap();
+    shell.run("log append log --topic spread --key-field id --input input", 0);
+    shell.run("log append log --topic keyless --input input", 0);
+    let command = |options: &str| {
+        format!(
+            "forward --log log --group g --admin false --probes false --stop-at-end \
+             --key-field order --to {} --topic {options}",
+            endpoint.url
+        )
+    };
+    shell.fails(&command("spread"), 2, "have the producers partition by the key_field /order");
+    assert_eq!(shell.json(&command("spread --filter field:type!=a"))[0]["filtered"], 105);
+    assert_eq!(shell.json(&command("keyless"))[0]["delivered"], 105);
+}

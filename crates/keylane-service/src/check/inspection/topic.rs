@@ -157,7 +157,9 @@ impl Inspection {
             tally.explain_uniqueness(self.rarity(reader, topic, &older, &tally));
         }
         let mut findings = Vec::from_iter(gap.into_iter().chain(fates.finding(topic)));
-        findings.extend(self.is_state.as_ref().map(|_| states.finding(topic, messages)));
+        if self.is_state.as_ref().is_some_and(|is_state| is_state.applies_to(topic)) {
+            findings.push(states.finding(topic, messages));
+        }
         if self.is_raw_by_default && with_schema * 20 > messages {
             let what = format!("{topic}: payloads name a schema, and would be posted undecoded");
             let fix =
@@ -187,7 +189,9 @@ impl Inspection {
         if let Some(is_state) = &self.is_state {
             let watch = self.watches.of(message);
             sampled.states.add(watch.keys(), message, || {
-                is_state(message) && (self.verify)(message).is_ok() && watch.may_be_state(message)
+                is_state.accepts(message)
+                    && (self.verify)(message).is_ok()
+                    && watch.may_be_state(message)
             });
         }
         let fate = self.rehearse(message);

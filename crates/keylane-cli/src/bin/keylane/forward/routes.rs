@@ -5,7 +5,7 @@
 //! select either by tenant, or by topic, in which case each topic becomes a tenant.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::num::NonZeroUsize;
 use std::sync::{Arc, OnceLock};
 
@@ -43,6 +43,7 @@ struct Spec {
     token_file: Option<String>,
     oauth2: Option<oauth::Spec>,
     signing_secret_file: Option<String>,
+    newest_per_key: Option<bool>,
 }
 
 pub(super) struct Routes {
@@ -53,6 +54,8 @@ pub(super) struct Routes {
     /// route.
     selector: Option<Variable>,
     by_name: HashMap<Vec<u8>, usize>,
+    /// The topics whose routes set `newest_per_key`, or `None` if that setting is common to all.
+    state_topics: Option<HashSet<String>>,
     /// Whether the URL depends on a payload field, which a tombstone does not have.
     needs_payload: bool,
     /// Tracks whether any message has matched a route other than the default route.
@@ -94,6 +97,37 @@ struct Draft<'a> {
     credentials: Arc<Credentials>,
 }
 
+/// Returns the topics whose routes set `newest_per_key`, and turns the service's setting on for
+/// them. Routes by tenant share their topics, and so the common setting.
+fn read_state_topics(
+    specs: &BTreeMap<String, Spec>,
+    has_default: bool,
+    settings: &mut Settings,
+) -> Result<Option<HashSet<String>>, Error> {
+    let is_common = matches!(peek(settings, "newest_per_key"), Ok(Some(true)));
+    let has_several = specs.len() + usize::from(has_default) > 1;
+    let mut topics: Option<HashSet<String>> = None;
+    for (name, spec) in specs {
+        let setting = format!("routes.{name}.newest_per_key");
+        if is_common && has_several && !spec.topics.is_empty() {
+            return Err(topic_routes::newest_per_key_error(settings, &setting));
+        }
+        let Some(is_on) = spec.newest_per_key else { continue };
+        if spec.topics.is_empty() {
+            return Err(settings.invalid(&setting, "it is only for routes that select topics"));
+        }
+        let topics = topics.get_or_insert_default();
+        if is_on {
+            topics.extend(spec.topics.iter().cloned());
+        }
+    }
+    if let Some(topics) = &topics {
+        *settings =
+            std::mem::take(settings).set("newest_per_key", !topics.is_empty(), "the routes");
+    }
+    Ok(topics)
+}
+
 impl Routes {
     /// Reads the routes from the settings. Also enables `tenants.by_topic` if the URL depends on
     /// the topic and no other tenant is configured.
@@ -110,6 +144,7 @@ impl Routes {
             default: None,
             selector: None,
             by_name: HashMap::new(),
+            state_topics: read_state_topics(&specs, to.is_some(), settings)?,
             needs_payload: false,
             selected: Misses::default(),
             first_topic: OnceLock::new(),
@@ -156,8 +191,17 @@ impl Routes {
         }
         let table = format!("routes.{name}");
         let prefix = format!("{table}.");
-        let Spec { topics, tenants, to, path, headers, token_file, oauth2, signing_secret_file } =
-            spec;
+        let Spec {
+            topics,
+            tenants,
+            to,
+            path,
+            headers,
+            token_file,
+            oauth2,
+            signing_secret_file,
+            ..
+        } = spec;
         let (selector, names) = match (topics.is_empty(), tenants.is_empty()) {
             (false, true) => (Variable::Topic, topics),
             (true, false) => (Variable::Tenant, tenants),
@@ -295,6 +339,11 @@ impl Routes {
         let sets_host =
             |index| self.all.iter().any(|it| it.origin == index && it.credentials.sets_host());
         self.origins.iter().cloned().zip((0..).map(sets_host)).collect()
+    }
+
+    /// Returns whether `newest_per_key`, if it is on, applies to this topic's route.
+    pub(super) fn has_states(&self, topic: &str) -> bool {
+        self.state_topics.as_ref().is_none_or(|topics| topics.contains(topic))
     }
 
     pub(super) fn all(&self) -> &[Route] {
