@@ -116,7 +116,8 @@ impl FailurePolicy {
     /// that the last attempt starts at this deadline. Default: no limit; 1 ms to 100 years.
     ///
     /// Time in earlier processes does not count, and neither does time for which the message was
-    /// postponed or the consumer's circuit breaker was open. A running call is not interrupted.
+    /// postponed or the consumer's circuit breaker was open. If nothing succeeds for this long, the
+    /// [breaker](crate::CircuitBreaker) lets one message go. A running call is not interrupted.
     #[must_use]
     pub fn give_up_after(mut self, time: Duration) -> Self {
         self.give_up_after = Some(time);

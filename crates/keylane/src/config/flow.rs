@@ -56,10 +56,14 @@ impl Rate {
 
 /// Suspends calls and the failure policy while the downstream service is unavailable.
 ///
-/// The breaker opens when calls for more than one key fail with no success in between. While it is
-/// open, single messages probe the service, no attempt is counted and no retries are exhausted. The
-/// first successful probe closes it. After timeouts or an outage of 2 s, concurrency rises in
-/// steps.
+/// The breaker opens when calls for more than one key or queue fail with no success in between.
+/// While it is open, single messages probe the service, and no attempt is counted. The first
+/// successful probe closes it. After timeouts or an outage of 2 s, concurrency rises in steps.
+///
+/// Poison messages that block every key look like an outage. So while nothing succeeds, the failure
+/// policy gives up one message after [`give_up_after`](FailurePolicy::give_up_after), or without it
+/// after `stall_after`, and each further one after twice the previous wait. A message that has
+/// returned [`Unavailable`](crate::Unavailable) is never given up in that way.
 ///
 /// ```
 /// # use std::time::Duration;
@@ -101,7 +105,7 @@ impl CircuitBreaker {
     /// applies, and the breaker does not open again before a call succeeds or no message is left.
     /// Default: no limit; 1 ms to 100 years.
     ///
-    /// A topic with only poison messages left looks like an outage; this option ends the wait.
+    /// With this option, no message is given up while the consumer's breaker is open.
     #[must_use]
     pub fn open_time_max(mut self, time: Duration) -> Self {
         self.open_time_max = Some(time);

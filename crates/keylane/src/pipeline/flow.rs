@@ -12,6 +12,7 @@ pub(crate) mod cancel;
 mod dead_keys;
 pub(crate) mod evidence;
 mod hold;
+mod impasse;
 mod independent;
 mod keys;
 mod lease;

@@ -25,10 +25,11 @@ fn an_end_that_a_lookup_reports_before_the_first_fetch_is_not_the_target() {
 fn poison_messages_that_keep_the_breaker_open_end_with_an_error_that_names_them() {
     for kind in Kind::ALL {
         let rig = Rig::with_queues(1);
-        rig.produce_all(q(0), ["first", "second"].repeat(10));
+        rig.produce_all(q(0), ["first", "second"]);
         let builder = rig.builder().stop_at_end(true).stall_after(300 * MS).batch_max(1);
         let builder = builder.circuit_breaker(CircuitBreaker::default().failures(2));
         let failure = FailurePolicy::default().backoff(MS, MS).attempts_max(5);
+        let failure = failure.give_up_after(600 * SECOND);
         let builder = builder.failure(failure).dead_letters(Letters::default());
         let consumer = kind.start(&rig, builder, |_| Step::Fail);
         rig.events.wait_for("the end", |it| matches!(it, Event::Stopped { .. }));

@@ -12,6 +12,8 @@ use keylane_testkit::script::Script;
 
 use crate::support::{Kind, Letters, MS, PATIENCE, Rig, SECOND, Step, eventually, now, offset, q};
 
+mod backlogs;
+mod impasse;
 mod unaided;
 
 const BURST: u64 = 20;

@@ -79,7 +79,12 @@ fn a_fault_costs_a_lagging_queue_one_burst(mut topic: Topic) {
 
 fn a_gradual_outage_costs_no_message(mut topic: Topic) {
     let queue = topic.queues[0];
-    let member = topic.start(&[("failure.give_up_after", "8s"), ("failure.backoff.max", "200ms")]);
+    // Without `open_time_max`, an outage that outlasts `give_up_after` would cost one message.
+    let member = topic.start(&[
+        ("failure.give_up_after", "8s"),
+        ("failure.backoff.max", "200ms"),
+        ("circuit_breaker.open_time_max", "1h"),
+    ]);
     member.set(Database::PartlyDown);
     topic.send(&[message(queue, "first", "valid")]);
     member.await_failures_of_first();

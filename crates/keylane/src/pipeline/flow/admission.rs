@@ -33,6 +33,7 @@ use super::breaker::Breaker;
 use super::canary::Canaries;
 use super::evidence::RunningCall;
 use super::hold::Releases;
+use super::impasse::Impasse;
 use super::independent::IndependentTopics;
 use super::keys::KeyTable;
 use super::lease::{Lent, Spare, TokenLease};
@@ -80,6 +81,8 @@ pub(crate) struct Flow {
     decodable: Option<IsDecodable>,
     /// Whether the failure policy limits retries, and then skips or dead-letters the message.
     gives_up: bool,
+    /// Whether the consumer has the option `stop_at_end`.
+    is_backfill: bool,
     is_adaptive: bool,
     /// Whether an option needs to see every call, so that flow control is never idle.
     watches_calls: bool,
@@ -145,6 +148,7 @@ struct State {
     /// Events for rule and hold changes that have not been reported yet.
     events: Vec<Event>,
     canaries: Option<Canaries>,
+    impasse: Option<Impasse>,
     /// The end times of the cooldowns. During its cooldown, a call that has failed quickly still
     /// counts against the concurrency limit.
     cooldowns: BinaryHeap<Reverse<Instant>>,
@@ -193,6 +197,7 @@ impl Flow {
             releases: Releases::default(),
             events: Vec::new(),
             canaries: config.failure.give_up_after.map(|limit| Canaries::new(limit, now)),
+            impasse: Impasse::of(config),
             cooldowns: BinaryHeap::new(),
             latency: Latency::default(),
             is_throttled: false,
@@ -218,6 +223,7 @@ impl Flow {
             letter_budget: budget.map(|budget| Mutex::new(LetterBudget::new(budget, now))),
             decodable: config.decodable.clone(),
             gives_up: config.failure.gives_up(),
+            is_backfill: config.stop_at_end,
             is_adaptive: options.adaptive.is_some(),
             watches_calls: options.breaker().is_some()
                 || options.call_timeout.is_some()

@@ -11,6 +11,9 @@
 //! message that fails again after such a success is a *suspect*. Its failures do not open the
 //! breaker, and its attempts are not refunded. Each opening therefore turns some poison messages
 //! into suspects, and a series of them cannot reopen the breaker indefinitely.
+//!
+//! A key counts once for each queue in which it fails. If poison blocks every probe, the
+//! [impasse](super::impasse) gives up a message while the breaker stays open.
 
 use std::ops::Range;
 use std::sync::Arc;

@@ -9,6 +9,9 @@
 //! Only its own successes refill a bucket for invalid messages. So an endpoint that rejects
 //! everything, or a new message format, causes one burst of dead letters, however long it lasts and
 //! however many topics it affects.
+//!
+//! A full bucket forgets further successes, so that a sudden fault cannot spend those of the past.
+//! They count again for a *remainder*: the bad messages that have outlasted their backlog.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -44,6 +47,8 @@ pub(super) struct Counts {
     pub(super) waiting: u32,
     /// The tokens that are reserved for other messages.
     pub(super) reserved: u32,
+    /// Whether the message may also use the successes that did not fit the bucket.
+    pub(super) is_remainder: bool,
 }
 
 /// The counts that decide about an invalid message.
@@ -59,11 +64,13 @@ struct Bucket {
     tokens: f64,
     /// The number of successes at the last refill.
     successes: u64,
+    /// The tokens that were ever taken.
+    taken: u64,
 }
 
 impl Bucket {
     fn full(burst: u32) -> Self {
-        Self { tokens: burst.into(), successes: 0 }
+        Self { tokens: burst.into(), successes: 0, taken: 0 }
     }
 
     /// Adds the `share` of each new success, and returns whether an unreserved token is left.
@@ -71,7 +78,14 @@ impl Bucket {
         let added = share * counts.successes.saturating_sub(self.successes) as f64;
         self.tokens = (self.tokens + added).min(f64::from(burst) + f64::from(counts.waiting));
         self.successes = self.successes.max(counts.successes);
-        self.tokens >= 1.0 + f64::from(counts.reserved)
+        let needed = 1.0 + f64::from(counts.reserved);
+        let unspent = f64::from(burst) + share * self.successes as f64 - self.taken as f64;
+        self.tokens >= needed || (counts.is_remainder && unspent >= needed)
+    }
+
+    fn take(&mut self) {
+        self.tokens = (self.tokens - 1.0).max(0.0);
+        self.taken += 1;
     }
 }
 
@@ -96,7 +110,7 @@ impl LetterBudget {
     pub(super) fn take_exhausted(
         &mut self,
         is_abandoned: bool,
-        successes: u64,
+        counts: Counts,
         now: Instant,
     ) -> bool {
         let DeadLetterBudget { share, burst, interval, .. } = self.options;
@@ -104,10 +118,9 @@ impl LetterBudget {
         self.refilled_at += elapsed;
         self.exhausted.tokens += elapsed.div_duration_f64(interval);
         let reserved = if is_abandoned { burst / 2 } else { 0 };
-        let counts = Counts { successes, waiting: 0, reserved };
-        let has_token = self.exhausted.refill(share, burst, counts);
+        let has_token = self.exhausted.refill(share, burst, Counts { reserved, ..counts });
         if has_token {
-            self.exhausted.tokens -= 1.0;
+            self.exhausted.take();
         }
         has_token
     }
@@ -128,8 +141,8 @@ impl LetterBudget {
         if !self.refill_invalid(request) {
             return false;
         }
-        self.topics[request.topic_index].tokens -= 1.0;
-        self.invalid.tokens -= 1.0;
+        self.topics[request.topic_index].take();
+        self.invalid.take();
         if self.recent.len() == RECENT_INVALID {
             self.recent.pop_front();
         }
@@ -159,8 +172,11 @@ mod tests {
         (0..100).filter(|nth| admit(*nth)).count()
     }
 
+    fn counts(successes: u64) -> Counts {
+        Counts { successes, ..Counts::default() }
+    }
+
     fn request(topic_index: usize, of_topic: u64, of_consumer: u64) -> Request {
-        let counts = |successes| Counts { successes, ..Counts::default() };
         Request { topic_index, topic: counts(of_topic), consumer: counts(of_consumer) }
     }
 
@@ -170,7 +186,7 @@ mod tests {
         let mut budget = LetterBudget::new(DeadLetterBudget::default(), start);
         let mut tokens = |successes, seconds| {
             let now = start + Duration::from_secs(seconds);
-            admitted(|_| budget.take_exhausted(false, successes, now))
+            admitted(|_| budget.take_exhausted(false, counts(successes), now))
         };
         assert_eq!(tokens(0, 0), 20);
         assert_eq!(tokens(350, 0), 3);
@@ -182,8 +198,8 @@ mod tests {
     fn a_tenant_that_is_down_leaves_half_of_the_tokens() {
         let now = Clock.now();
         let mut budget = LetterBudget::new(DeadLetterBudget::default(), now);
-        assert_eq!(admitted(|_| budget.take_exhausted(true, 0, now)), 10);
-        assert_eq!(admitted(|_| budget.take_exhausted(false, 0, now)), 10);
+        assert_eq!(admitted(|_| budget.take_exhausted(true, counts(0), now)), 10);
+        assert_eq!(admitted(|_| budget.take_exhausted(false, counts(0), now)), 10);
     }
 
     #[test]
@@ -203,9 +219,22 @@ mod tests {
     fn waiting_messages_enlarge_the_buckets_and_keep_their_reserved_tokens() {
         let now = Clock.now();
         let mut budget = LetterBudget::new(DeadLetterBudget::default(), now);
-        let counts = Counts { successes: 10_000, waiting: 30, reserved: 4 };
+        let counts = Counts { successes: 10_000, waiting: 30, reserved: 4, is_remainder: false };
         let request = Request { topic_index: 0, topic: counts, consumer: counts };
         assert_eq!(admitted(|_| budget.take_invalid(request, now)), 46);
+    }
+
+    #[test]
+    fn a_remainder_uses_each_forgotten_success_once() {
+        let now = Clock.now();
+        let mut budget = LetterBudget::new(DeadLetterBudget::default(), now);
+        let mut tokens = |successes, is_remainder| {
+            let counts = Counts { is_remainder, ..counts(successes) };
+            let request = Request { topic_index: 0, topic: counts, consumer: counts };
+            admitted(|_| budget.take_invalid(request, now))
+        };
+        assert_eq!([tokens(505, false), tokens(505, true), tokens(505, true)], [20, 50, 0]);
+        assert_eq!([tokens(600, false), tokens(605, true)], [9, 1]);
     }
 
     #[test]

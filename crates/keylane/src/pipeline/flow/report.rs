@@ -20,7 +20,7 @@ const LATENCY_GUESS: Duration = Duration::from_millis(50);
 /// What the consumer's breaker attributes a failed call to.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Attribution {
-    /// The keys of the failed messages, except messages that have already failed while the service
+    /// The lanes of the failed messages, except messages that have already failed while the service
     /// was working.
     Keys,
     /// A tenant that has its own breaker. The whole tenant counts as one failing key, and only the
@@ -73,6 +73,11 @@ pub(crate) struct FailedMessage {
     /// The message's index in its call.
     pub(crate) index: usize,
     pub(crate) key: KeyHash,
+    /// The hash of the key and the queue. Failures are counted by lane, because the messages without
+    /// a key share one key in all queues.
+    pub(crate) lane: KeyHash,
+    /// Whether the failure is an ordinary one of this message, which uses an attempt outside outages.
+    pub(crate) is_attempt: bool,
     pub(crate) topic: Arc<Topic>,
     pub(crate) observation: Observation,
 }
@@ -167,7 +172,7 @@ impl CallReport {
             breaker.record_success(self.is_retry, started, now);
         }
         let mut keys = SmallVec::<KeyHash, 1>::new();
-        for FailedMessage { key, observation, .. } in &mut self.failed {
+        for FailedMessage { lane, observation, .. } in &mut self.failed {
             let blame = &mut observation.suspicion;
             let first_failure = *blame.first_failure.get_or_insert(now);
             breaker.await_evidence(first_failure);
@@ -175,7 +180,7 @@ impl CallReport {
                 Attribution::Keys => {
                     blame.is_suspect |=
                         !breaker.excuses(started) && breaker.worked_since(first_failure);
-                    keys.extend((!blame.is_suspect).then_some(*key));
+                    keys.extend((!blame.is_suspect).then_some(*lane));
                 }
                 Attribution::Tenant(tenant) => keys.extend((!blame.is_suspect).then_some(tenant)),
                 Attribution::Nobody => {}
@@ -219,10 +224,10 @@ impl CallReport {
         now: Instant,
     ) {
         let tenant = self.tenant.as_ref().map(Tenant::id);
-        for FailedMessage { key, topic, observation, .. } in &mut self.failed {
+        for FailedMessage { lane, topic, observation, .. } in &mut self.failed {
             let blame = &mut observation.suspicion;
             let first_failure = blame.first_failure.unwrap_or(now);
-            topic.record_failure(*key, tenant, first_failure, now);
+            topic.record_failure(*lane, tenant, first_failure, now);
             blame.is_tenant_down = is_tenant_down;
             // A tenant that is down may have a topic to itself, so any other success counts.
             blame.is_witnessed = blame.last_failure.replace(now).is_some_and(|at| {

@@ -41,6 +41,7 @@ use self::holds::Holds;
 use self::lasting::LastingFailures;
 use self::lock_wait::LockWait;
 use self::newest::NewestSweep;
+use self::remainder::RemainderWatch;
 use self::slow_calls::SlowCalls;
 use self::source_health::SourceHealth;
 use self::stalls::Stalls;
@@ -74,6 +75,7 @@ mod linger;
 mod lock_wait;
 mod newest;
 mod outputs;
+mod remainder;
 mod replay;
 mod shutdown;
 mod slow_calls;
@@ -117,6 +119,7 @@ pub(crate) struct SourceLoop {
     slow_calls: SlowCalls,
     newest: Option<NewestSweep>,
     at_end: AtEnd,
+    remainder: RemainderWatch,
     replay: Option<replay::ReplayWatch>,
     /// The reason why `stop_at_end` could not reach the end of the queues. `None` unless it gave
     /// up.
@@ -182,6 +185,7 @@ impl SourceLoop {
             slow_calls: SlowCalls::default(),
             newest: config.newest_per_key.is_some().then(|| NewestSweep::new(now)),
             at_end: AtEnd::default(),
+            remainder: RemainderWatch::default(),
             replay: replay::ReplayWatch::new(&config),
             incomplete: None,
             holds: Holds::new(config.stall_after),
@@ -531,6 +535,7 @@ impl SourceLoop {
         if let Some(idle) = self.health.check_idle(has_queues, now) {
             self.shared.reports.defer(idle);
         }
+        self.check_remainder();
         self.log_lasting_failures(now);
     }
 
@@ -574,6 +579,7 @@ impl SourceLoop {
     fn wake_threshold(&self) -> Option<u64> {
         let budget = || self.backpressure.refill_size() as u64;
         let budget = self.queues.have_backlogs().then(budget);
-        budget.into_iter().chain(self.config.commit_count).min()
+        let barrier = self.queues.unfinished_before_barrier();
+        budget.into_iter().chain(barrier).chain(self.config.commit_count).min()
     }
 }

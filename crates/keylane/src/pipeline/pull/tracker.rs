@@ -233,6 +233,11 @@ impl Tracker {
         stretch.offset.get() + (seq - stretch.seq)
     }
 
+    /// Returns when the newest message was registered, or `None` if there has been none.
+    pub(crate) fn last_registered_at(&self) -> Option<Instant> {
+        Some(self.stretches.back()?.registered_at)
+    }
+
     /// Counts the registered messages that are unfinished. This scans every page.
     pub(crate) fn unfinished(&self) -> u64 {
         let finished: u64 = self.pages.iter().map(|page| page.count()).sum();

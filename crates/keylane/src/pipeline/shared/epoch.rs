@@ -13,6 +13,7 @@
 //! | reported losses | listeners that read their cancellation reason | the thread that settles the call |
 //! | lease, ceiling | source thread | shards, before a call |
 //! | end of the lifted budget | the handle | shards, after a failure |
+//! | end of the remainder | source thread | shards, after a failure |
 //!
 //! The shard's mutex resolves the race between the start of a call and the end of an epoch. A shard
 //! reads `phase` and records the call under its mutex. The source thread writes `phase`, then locks
@@ -58,6 +59,8 @@ pub(crate) struct Epoch {
     /// The dead-letter budget does not apply to the messages below this offset. The shards' mutexes
     /// order accesses.
     lifted_end: AtomicU64,
+    /// The messages below this offset may use the successes that the budget has forgotten.
+    remainder_end: AtomicU64,
     done: FinishedCounters,
     /// The records that listeners have produced, until they are stored.
     pub(crate) outputs: Outputs,
@@ -187,6 +190,7 @@ impl Epoch {
             lease,
             ceiling: AtomicU64::new(u64::MAX),
             lifted_end: AtomicU64::new(0),
+            remainder_end: AtomicU64::new(0),
             done: FinishedCounters::default(),
             outputs: Outputs::default(),
             turnstile: Turnstile::default(),
@@ -253,6 +257,20 @@ impl Epoch {
 
     pub(crate) fn is_budget_lifted(&self, offset: Offset) -> bool {
         offset.get() < self.lifted_end.load(Ordering::Relaxed)
+    }
+
+    /// Makes the unfinished messages below `end` the remainder of a backlog. Returns whether that
+    /// has added any.
+    pub(crate) fn extend_remainder(&self, end: Position) -> bool {
+        let grows = self.remainder_end.load(Ordering::Relaxed) < end.get();
+        if grows {
+            self.remainder_end.store(end.get(), Ordering::Relaxed);
+        }
+        grows
+    }
+
+    pub(crate) fn is_remainder(&self, offset: Offset) -> bool {
+        offset.get() < self.remainder_end.load(Ordering::Relaxed)
     }
 
     /// Sets or extends the lease.

@@ -18,7 +18,9 @@ use std::time::{Duration, Instant};
 mod input;
 pub(crate) mod retry;
 
-pub(crate) use input::{Exhaustion, Input, Limits, Observation, Reported, Restored, Suspicion};
+pub(crate) use input::{
+    Candidacy, Exhaustion, Input, Limits, Observation, Reported, Restored, Suspicion,
+};
 
 use self::retry::{Retry, malformed_delay};
 
@@ -87,6 +89,9 @@ impl FailureState {
                     if is_excused { Duration::ZERO } else { self.count_time(&limits) };
                 let result = if is_rejected { LastResult::Rejected } else { LastResult::Other };
                 self.note_error(error, result);
+                if !is_rejected {
+                    self.suspicion.candidacy = Candidacy::Exempt;
+                }
                 if !is_rejected && !is_excused && self.has_waited_enough(failing_for, &limits) {
                     *attempts += 1;
                     return Some(Retry::Exhausted);
@@ -198,6 +203,9 @@ impl FailureState {
         // For a message that waited behind its tenant's open breaker, count from its earliest fetch.
         if self.suspicion.fetched_at.is_some() && fetched_at.is_some() {
             self.suspicion.fetched_at = fetched_at;
+        }
+        if let Some(past) = past {
+            self.suspicion.candidacy = self.suspicion.candidacy.merge(past.candidacy);
         }
         let Some(past) = past.filter(|past| past.is_suspect || !has_opened) else { return };
         self.suspicion.is_suspect |= past.is_suspect;

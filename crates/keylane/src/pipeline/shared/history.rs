@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use keylane_source::{Message, Offset, Position};
 
+use super::failure::Candidacy;
 use crate::sync::Mutex;
 
 /// The failures of one message in earlier epochs.
@@ -28,6 +29,7 @@ pub(crate) struct PastFailure {
     pub(crate) is_suspect: bool,
     /// Whether the message had failed during an outage of its topic.
     pub(crate) is_topic_down: bool,
+    pub(crate) candidacy: Candidacy,
 }
 
 #[derive(Debug, Default)]

@@ -131,6 +131,8 @@ fn a_rebalance_during_an_outage_gives_up_no_suspect_without_a_new_success() {
     let failure = FailurePolicy::default().backoff(MS, 5 * MS).give_up_after(GIVE_UP_AFTER);
     let builder = rig.builder().shards(1).failure(failure.then(Exhausted::Skip));
     let breaker = CircuitBreaker::default().failures(100).probe_interval(5 * MS);
+    // Without this limit, a slow machine could let the outage last until it costs one message.
+    let breaker = breaker.open_time_max(3_600 * SECOND);
     let consumer = builder.circuit_breaker(breaker).start(listener).unwrap();
     let began = crate::support::now();
     for _ in 0..3 {

@@ -33,6 +33,8 @@ fn recovers_by_itself(tenants: Option<Tenants>, failure: fn() -> Outcome) {
         builder = builder.tenants(tenants);
     }
     let breaker = CircuitBreaker::default().failures(3).probe_interval(10 * MS);
+    // Without this limit, an outage that outlasts `give_up_after` would cost one message.
+    let breaker = breaker.open_time_max(3_600 * SECOND);
     let builder = builder.shards(2).circuit_breaker(breaker).commit_interval(10 * MS);
     let builder = builder.dead_letter_budget(keylane::DeadLetterBudget::default().burst(100));
     let consumer = builder.start(listener).unwrap();

@@ -42,6 +42,8 @@ impl Flow {
         for failed in &report.failed {
             failed.topic.count_failure();
         }
+        let counts = self.gives_up && !report.failed.is_empty();
+        let successes = counts.then(|| self.keys.successes());
         self.update(now, |state| {
             state.metrics.timed_out += u64::from(report.has_timed_out);
             state.latency.merge(report.unreported);
@@ -59,7 +61,16 @@ impl Flow {
             if awaits_evidence && let Some(canaries) = &mut state.canaries {
                 canaries.request();
             }
-            is_excused
+            let is_due = match (&mut state.impasse, successes) {
+                (Some(impasse), Some(successes)) => impasse.record(report, successes, state.now),
+                _ => false,
+            };
+            let is_overdue = is_excused && is_due;
+            for failed in &mut report.failed {
+                failed.observation.suspicion.is_overdue = is_overdue;
+                failed.observation.is_last_attempt |= is_overdue;
+            }
+            is_excused && !is_overdue
         })
     }
 

@@ -7,6 +7,7 @@ use keylane_source::Message;
 
 use super::{Flow, Ground, State, View};
 use crate::pipeline::flow::KeyHash;
+use crate::pipeline::flow::impasse::Impasse;
 use crate::pipeline::shared::chunk::{Route, Tag};
 use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::failure::Exhaustion;
@@ -65,6 +66,10 @@ impl Flow {
             let is_admitted = self.admit_letter(Ground::Unroutable, (message, tag, epoch), now);
             return if is_admitted { Exhaustion::Confirmed } else { Exhaustion::OverBudget };
         }
+        // The doubling waits of an impasse bound its dead letters, so they need no token.
+        if tag.failure().suspicion().is_overdue && self.end_wait_of_impasse(now) {
+            return Exhaustion::Confirmed;
+        }
         let exhaustion = self.update(now, |state| match self.check_breakers(state, tag, seen) {
             Exhaustion::Confirmed => self.check_topic(state, message, tag, epoch),
             other => other,
@@ -84,6 +89,19 @@ impl Flow {
             table.probe_at_once(tenant, now);
         }
         exhaustion
+    }
+
+    fn end_wait_of_impasse(&self, now: Instant) -> bool {
+        let successes = self.keys.successes();
+        let state = &mut *self.state.lock();
+        let now = state.now.max(now);
+        state.impasse.as_mut().is_some_and(|impasse| impasse.give_up(successes, now))
+    }
+
+    /// Returns how long calls may fail without any success before a message is given up, or `None`
+    /// if no message is given up in that way.
+    pub(crate) fn impasse_period(&self) -> Option<Duration> {
+        self.state.lock().impasse.as_ref().map(Impasse::period)
     }
 
     fn check_breakers(&self, state: &mut State, tag: &Tag, seen: &View) -> Exhaustion {

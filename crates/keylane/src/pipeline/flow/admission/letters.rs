@@ -33,18 +33,23 @@ impl Flow {
         now: Instant,
     ) -> bool {
         let Some(budget) = &self.letter_budget else { return true };
+        let is_remainder = epoch.is_remainder(message.offset());
         let is_admitted = if self.is_exempt(ground, message, epoch) {
             true
         } else if ground == Ground::OutOfRetries {
             let is_abandoned = tag.failure().suspicion().is_abandoned;
-            budget.lock().take_exhausted(is_abandoned, self.keys.successes(), now)
+            // Outside a backfill, time refills this bucket soon enough.
+            let is_remainder = is_remainder && self.is_backfill;
+            let successes = self.keys.successes();
+            let counts = Counts { successes, is_remainder, ..Counts::default() };
+            budget.lock().take_exhausted(is_abandoned, counts, now)
         } else {
             let topic = self.topics.get(message.topic());
             let mut budget = budget.lock();
             if let Some(claim) = tag.claim() {
                 claim.release();
             }
-            let is_admitted = budget.take_invalid(self.request(&topic), now);
+            let is_admitted = budget.take_invalid(self.request(&topic, is_remainder), now);
             if !is_admitted && tag.claim().is_none() {
                 tag.set_claim(Claim::new(topic));
             }
@@ -66,7 +71,7 @@ impl Flow {
             let topic = self.topics.get(message.topic());
             let mut budget = budget.lock();
             // Refill first, so that earlier successes do not fill the new room.
-            budget.refill_invalid(self.request(&topic));
+            budget.refill_invalid(self.request(&topic, false));
             tag.set_claim(Claim::new(topic));
         }
     }
@@ -80,7 +85,8 @@ impl Flow {
         }
         let topic = self.topics.get(message.topic());
         let mut budget = budget.lock();
-        let has_token = budget.refill_invalid(self.request(&topic));
+        let request = self.request(&topic, epoch.is_remainder(message.offset()));
+        let has_token = budget.refill_invalid(request);
         if has_token {
             claim.reserve();
         }
@@ -90,15 +96,17 @@ impl Flow {
     /// Returns whether an invalid message would get its tokens now.
     pub(crate) fn has_token_for(&self, message: &Message, epoch: &Epoch) -> bool {
         let Some(budget) = &self.letter_budget else { return true };
-        let request = self.request(&self.topics.get(message.topic()));
+        let topic = self.topics.get(message.topic());
+        let request = self.request(&topic, epoch.is_remainder(message.offset()));
         epoch.is_budget_lifted(message.offset()) || budget.lock().refill_invalid(request)
     }
 
-    fn request(&self, topic: &Topic) -> Request {
+    fn request(&self, topic: &Topic, is_remainder: bool) -> Request {
         let counts = |successes, waiters: &Waiters| Counts {
             successes,
             waiting: waiters.waiting(),
             reserved: waiters.reserved(),
+            is_remainder,
         };
         let [of_topic, of_consumer] = topic.waiters();
         Request {

@@ -4,9 +4,10 @@ use std::time::{Duration, Instant};
 
 use keylane_source::{Source, SourceError, SourceStatus};
 
-use super::SourceLoop;
+use super::{SourceLoop, TICK};
 use crate::pipeline::pull::queue::Queue;
 use crate::pipeline::shared::gate::GateState;
+use crate::text::without_keys;
 
 /// How often `stop_at_end` checks whether all queues have reached their end.
 pub(super) const END_CHECK: Duration = Duration::from_millis(50);
@@ -35,6 +36,9 @@ pub(super) struct AtEnd {
     is_reached: bool,
     /// The number of finished messages, and when it last changed.
     progress: Option<(u64, Instant)>,
+    /// Whether messages have waited behind a failing one since the breaker opened, so that giving up
+    /// that one may let the backfill continue.
+    has_blocked_messages: bool,
 }
 
 /// The state of a member whose queues are all finished.
@@ -55,7 +59,8 @@ impl AtEnd {
     fn record_unfinished(&mut self, finished: u64, now: Instant) -> Duration {
         let unchanged = self.progress.filter(|(before, _)| *before == finished);
         let since = unchanged.map_or(now, |(_, since)| since);
-        *self = Self { progress: Some((finished, since)), ..Self::default() };
+        let has_blocked_messages = self.has_blocked_messages;
+        *self = Self { progress: Some((finished, since)), has_blocked_messages, ..Self::default() };
         now.saturating_duration_since(since)
     }
 
@@ -87,6 +92,11 @@ impl SourceLoop {
             let readings = self.queues.iter().filter_map(Queue::reading);
             let finished = readings.map(|reading| reading.finished()).sum();
             let stalled_for = self.at_end.record_unfinished(finished, now);
+            if stalled_for >= TICK.min(self.config.stall_after)
+                && self.queues.iter().all(Queue::is_admitted_to_end)
+            {
+                self.extend_remainders(|_, _| true);
+            }
             let by_breaker = self.blocked_by_breaker(now);
             if let Some(reason) = by_breaker.or_else(|| self.blocked_by_budget(stalled_for)) {
                 self.stop_incomplete(reason);
@@ -130,20 +140,42 @@ impl SourceLoop {
         if !is_blocked {
             return None;
         }
-        Some(self.budget_problem()?.to_string())
+        without_keys(|| Some(self.budget_problem()?.to_string()))
+    }
+
+    /// Returns how long the breaker may be open before the backfill fails. If messages wait behind a
+    /// failing one, that includes the time until one message is given up, and a time for the next to
+    /// succeed.
+    fn open_time_limit(&mut self) -> Duration {
+        let stall_after = self.config.stall_after;
+        let period =
+            if self.flow().is_breaker_open() { self.flow().impasse_period() } else { None };
+        let has_barrier = self.queues.iter().any(Queue::is_at_barrier);
+        self.at_end.has_blocked_messages = period.is_some()
+            && (self.at_end.has_blocked_messages
+                || self
+                    .shards
+                    .iter()
+                    .any(|cell| cell.shard.lock().has_blocking_candidate(has_barrier)));
+        match period {
+            Some(period) if self.at_end.has_blocked_messages => {
+                stall_after.max(period + period.min(stall_after))
+            }
+            _ => stall_after,
+        }
     }
 
     /// Describes the failing keys that keep a backfill from ending because the breaker is open. The
     /// failure policy does not apply while the breaker is open, and no further message is left to
     /// show whether the keys or the downstream service are at fault.
-    fn blocked_by_breaker(&self, now: Instant) -> Option<String> {
+    fn blocked_by_breaker(&mut self, now: Instant) -> Option<String> {
+        let limit = self.open_time_limit();
         let (config, flow) = (&self.config, self.flow());
         let expires = config.flow.breaker()?.open_time_max.is_some();
         if !config.failure.is_limited() || expires || self.shared.gate.state() != GateState::Open {
             return None;
         }
-        let breaker =
-            flow.breaker_problem(now).filter(|it| it.lasting >= Some(config.stall_after))?;
+        let breaker = flow.breaker_problem(now).filter(|it| it.lasting >= Some(limit))?;
         if !self.queues.iter().all(|queue| queue.is_admitted_to_end() || queue.is_at_barrier()) {
             return None;
         }

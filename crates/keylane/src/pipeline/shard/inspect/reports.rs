@@ -10,6 +10,7 @@ use crate::pipeline::shard::held::Held;
 use crate::pipeline::shard::in_flight::{Active, InFlight};
 use crate::pipeline::shard::lane::{LaneState, Lanes, Reason, Wait, Watch};
 use crate::pipeline::shard::{Shard, ShardSettings};
+use crate::pipeline::shared::chunk::Route;
 use crate::pipeline::shared::failure::LastResult;
 use crate::report::{Abandoned, ShownKey};
 
@@ -183,7 +184,11 @@ impl Reports<'_> {
         let head = lanes.clone().next()?.head.as_deref()?;
         let place = self.settings.place(&head.message, &head.tag);
         let error = head.tag.last_error()?;
-        Some((lanes.count(), format!("{place}: {error}")))
+        let advice = match head.tag.route() {
+            Route::NoKey => " (it has no key, so `no_key` decides which messages wait for it)",
+            _ => "",
+        };
+        Some((lanes.count(), format!("{place}{advice}: {error}")))
     }
 
     /// Returns the keys that wait for another attempt, grouped by the cause of their error.

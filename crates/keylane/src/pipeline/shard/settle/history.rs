@@ -10,7 +10,7 @@ use crate::pipeline::shard::fill::admit::ShardFlow;
 use crate::pipeline::shard::{Call, Shard, Verdict, Verdicts};
 use crate::pipeline::shared::chunk::Tag;
 use crate::pipeline::shared::epoch::Epoch;
-use crate::pipeline::shared::failure::{Input, Restored, Suspicion};
+use crate::pipeline::shared::failure::{Candidacy, Input, Restored, Suspicion};
 use crate::pipeline::shared::history::PastFailure;
 
 impl Shard {
@@ -39,7 +39,7 @@ impl Shard {
             let age = tag.failed_at().and_then(|_| {
                 tag.failure().failing_for(self.flow.shared.outage_time_of(tag, now), now)
             });
-            let Suspicion { first_failure, is_suspect, is_topic_down, .. } =
+            let Suspicion { first_failure, is_suspect, is_topic_down, candidacy, .. } =
                 tag.failure().suspicion();
             if of.number != epoch.number || (age.is_none() && first_failure.is_none()) {
                 continue;
@@ -47,14 +47,16 @@ impl Shard {
             // The wait of a malformed message does not count if it later fails for another reason.
             let is_refund_due =
                 tag.failure().malformed_since().is_some() || self.flow.shared.is_refund_due(tag);
-            if is_suspect || !is_refund_due {
+            let counts = is_suspect || !is_refund_due;
+            if counts || candidacy != Candidacy::None {
                 let past = PastFailure {
-                    age,
-                    first_failure,
+                    age: if counts { age } else { None },
+                    first_failure: if counts { first_failure } else { None },
                     ended_at: now,
                     openings,
                     is_suspect,
-                    is_topic_down,
+                    is_topic_down: counts && is_topic_down,
+                    candidacy,
                 };
                 history.save(message, past);
             }

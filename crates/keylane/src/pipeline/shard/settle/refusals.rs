@@ -15,14 +15,14 @@ use crate::pipeline::shard::held::Held;
 use crate::pipeline::shard::lane::{Lane, Reason, Watch};
 use crate::pipeline::shard::resolution::{Cause, Refusal};
 use crate::pipeline::shard::retry::{MALFORMED_CHECK_MAX, Retry, malformed_delay};
-use crate::pipeline::shared::failure::Input;
+use crate::pipeline::shared::failure::{Candidacy, Input};
 
 /// How often a message checks whether other calls succeed, while it waits for a delay that the
 /// service has requested. Such a success ends the wait.
 const RETRY_AFTER_CHECK: Duration = Duration::from_millis(500);
 
 impl Shard {
-    /// Ends the waits for the dead-letter budget, after an operator has lifted it. Returns the
+    /// Ends the waits for the dead-letter budget, after it was lifted or enlarged. Returns the
     /// number of keys that were waiting for it, or for a breaker that `was_open`.
     pub(crate) fn retry_over_budget(&mut self, was_open: bool) -> usize {
         let has_failed =
@@ -31,6 +31,15 @@ impl Shard {
         let keys = self.lanes.iter().filter(was_waiting).count();
         self.lanes.wake_over_budget();
         keys
+    }
+
+    /// Returns whether a message that an impasse may give up has other messages waiting for it: in
+    /// its lane, or behind a barrier if `has_barrier` is set.
+    pub(crate) fn has_blocking_candidate(&self, has_barrier: bool) -> bool {
+        self.lanes.iter().any(|lane| {
+            let candidacy = lane.head.as_ref().map(|head| head.tag.failure().suspicion().candidacy);
+            matches!(candidacy, Some(Candidacy::Since(_))) && (has_barrier || !lane.rest.is_empty())
+        })
     }
 
     /// Returns whether every message is invalid and waits for a token, or waits behind such a

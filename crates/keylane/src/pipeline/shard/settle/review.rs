@@ -384,7 +384,7 @@ impl<'a> Reviewed<'a> {
             Resolution::Failed { error, requested_delay, .. } => {
                 let reported =
                     requested_delay.map_or(Reported::Failed, |_| Reported::FailedWithDelay);
-                self.add_failure(reported, self.flow.is_refund_due(tag));
+                self.add_failure(reported, true);
                 self.report.error = Some(Arc::clone(error));
             }
             Resolution::Refused(refusal) => {
@@ -408,12 +408,15 @@ impl<'a> Reviewed<'a> {
         }
     }
 
-    fn add_failure(&mut self, reported: Reported, is_refund_due: bool) {
+    fn add_failure(&mut self, reported: Reported, is_attempt: bool) {
+        let is_refund_due = is_attempt && self.flow.is_refund_due(self.tag);
         let observation = Observation::new(reported, self.tag.failure().suspicion(), is_refund_due);
         let topic = self.flow.topics.get(self.message.topic());
         self.report.failed.push(FailedMessage {
             index: self.index,
             key: self.key,
+            lane: self.flow.keys.hash((self.key, self.message.queue()), None),
+            is_attempt,
             topic,
             observation,
         });

@@ -94,6 +94,31 @@ pub(crate) struct Suspicion {
     /// Whether `give_up_after` has passed while the message's tenant was down and other tenants'
     /// calls succeeded.
     pub(crate) is_abandoned: bool,
+    pub(crate) candidacy: Candidacy,
+    /// Whether the message's last failure may end the wait of an impasse.
+    pub(crate) is_overdue: bool,
+}
+
+/// Whether a message may be given up in an *impasse*, a period in which no call succeeds. Neither an
+/// outage nor a rebalance resets this.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Candidacy {
+    /// The message has not failed with an ordinary error.
+    None,
+    /// The message first failed with an ordinary error at this time.
+    Since(Instant),
+    /// The listener has reported for this message that its service is unavailable.
+    Exempt,
+}
+
+impl Candidacy {
+    pub(crate) fn merge(self, other: Self) -> Self {
+        match (self, other) {
+            (Self::Exempt, _) | (_, Self::Exempt) => Self::Exempt,
+            (Self::Since(one), Self::Since(other)) => Self::Since(one.min(other)),
+            (Self::None, only) | (only, Self::None) => only,
+        }
+    }
 }
 
 impl Suspicion {
@@ -106,6 +131,8 @@ impl Suspicion {
         is_topic_down: false,
         is_tenant_down: false,
         is_abandoned: false,
+        candidacy: Candidacy::None,
+        is_overdue: false,
     };
 }
 
@@ -125,7 +152,7 @@ pub(crate) struct Observation {
     /// Whether the breaker of the message's tenant has opened since the message first failed.
     pub(super) is_refund_due: bool,
     pub(crate) suspicion: Suspicion,
-    /// Whether the message gets no retry, because its key is dead or its tenant is down.
+    /// Whether the message gets no retry: its key is dead, its tenant is down, or it is overdue.
     pub(crate) is_last_attempt: bool,
     /// Whether the message's retries start again, because an outage of its topic has ended.
     pub(crate) restarts: bool,

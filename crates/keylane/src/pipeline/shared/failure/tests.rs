@@ -140,6 +140,7 @@ fn an_outage_since_the_last_epoch_discards_the_age_of_all_but_suspects() {
             openings: 0,
             is_suspect,
             is_topic_down: false,
+            candidacy: Candidacy::None,
         });
         let outage_time = rig.outage_time;
         rig.apply(Input::Restored(Restored {
