@@ -1,7 +1,8 @@
 //! Errors that tell the engine what a failure means, for use with `?`.
 
+use std::cell::Cell;
 use std::error::Error;
-use std::fmt;
+use std::fmt::{self, Write};
 use std::time::Duration;
 
 use crate::outcome::BoxError;
@@ -15,8 +16,8 @@ const DEPTH_MAX: usize = 64;
 /// within the [dead-letter budget](crate::DeadLetterBudget). Without a sink, it is a failed
 /// attempt.
 ///
-/// It is also recognized as the cause of another error. A batch that returns it is split until the
-/// message is alone.
+/// It is also recognized as the cause of another error, and as the argument of anyhow's `context`. A
+/// batch that returns it is split until the message is alone.
 ///
 /// ```
 /// use keylane::{Message, Permanent};
@@ -26,24 +27,11 @@ const DEPTH_MAX: usize = 64;
 ///     Ok(serde_json::from_slice(payload).map_err(Permanent::new)?)
 /// }
 /// ```
-///
-/// It must be the error or one of its causes. anyhow keeps only the text of a context, so **a
-/// `Permanent` that is passed to `context` is an ordinary failure**, and its message is retried:
-///
-/// ```
-/// # use anyhow::Context;
-/// # use keylane::Permanent;
-/// # fn parse(text: &str) -> anyhow::Result<()> {
-/// let wrong: i64 = text.parse().context(Permanent::new("not a number"))?;
-/// let right: i64 = text.parse().map_err(Permanent::new).context("not a number")?;
-/// # Ok(())
-/// # }
-/// ```
 pub struct Permanent(Marker);
 
 /// Marks a listener's error as an outage of the downstream service, which is not the message's
 /// fault. It acts as [`Outcome::unavailable`](crate::Outcome::unavailable), for every message of a
-/// batch. Like [`Permanent`], it must be the error or one of its causes.
+/// batch. It is recognized in the same places as [`Permanent`].
 ///
 /// ```
 /// use std::net::TcpStream;
@@ -56,8 +44,8 @@ pub struct Permanent(Marker);
 pub struct Unavailable(Marker);
 
 /// An error that means "retry after this delay", as an HTTP 429 does. It acts as
-/// [`Outcome::Throttled`](crate::Outcome::Throttled), for every message of a batch. Like
-/// [`Permanent`], it must be the error or one of its causes.
+/// [`Outcome::Throttled`](crate::Outcome::Throttled), for every message of a batch. It is
+/// recognized in the same places as [`Permanent`].
 ///
 /// ```
 /// use std::time::Duration;
@@ -136,7 +124,71 @@ impl Mark {
     /// Returns the outermost mark of the error and its causes.
     pub(crate) fn of(error: &(dyn Error + 'static)) -> Option<Self> {
         let chain = std::iter::successors(Some(error), |&error| error.source());
-        chain.take(DEPTH_MAX).find_map(|error| Some(error.downcast_ref::<Marker>()?.mark))
+        chain.take(DEPTH_MAX).find_map(|error| match error.downcast_ref::<Marker>() {
+            Some(marker) => Some(marker.mark),
+            None => Self::displayed_by(error),
+        })
+    }
+
+    /// Returns the mark of an error whose whole text is that of a marked error.
+    ///
+    /// The argument of anyhow's `context` is no cause, and its type is hidden. Only its `Display`
+    /// implementation can be reached, so a [`Marker`] responds to this search in place of its text.
+    fn displayed_by(error: &dyn Error) -> Option<Self> {
+        let search = Search::begin();
+        let mut text = TextDetector { has_text: false };
+        write!(text, "{error}").ok()?;
+        if text.has_text { None } else { search.end() }
+    }
+}
+
+thread_local! {
+    static SEARCH: Cell<SearchState> = const { Cell::new(SearchState::Idle) };
+}
+
+#[derive(Debug, Clone, Copy)]
+enum SearchState {
+    Idle,
+    Running { found: Option<Mark> },
+}
+
+/// This thread's search for a mark in an error's text. It also ends if formatting panics.
+struct Search {
+    before: SearchState,
+}
+
+impl Search {
+    fn begin() -> Self {
+        Self { before: SEARCH.replace(SearchState::Running { found: None }) }
+    }
+
+    /// Passes a mark to the running search. Returns whether there is one.
+    fn offer(mark: Mark) -> bool {
+        let SearchState::Running { found } = SEARCH.get() else { return false };
+        SEARCH.set(SearchState::Running { found: found.or(Some(mark)) });
+        true
+    }
+
+    fn end(self) -> Option<Mark> {
+        let SearchState::Running { found } = SEARCH.replace(self.before) else { return None };
+        found
+    }
+}
+
+impl Drop for Search {
+    fn drop(&mut self) {
+        SEARCH.set(self.before);
+    }
+}
+
+struct TextDetector {
+    has_text: bool,
+}
+
+impl Write for TextDetector {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        self.has_text |= !text.is_empty();
+        Ok(())
     }
 }
 
@@ -166,7 +218,7 @@ marked_errors!(Permanent Unavailable Throttled);
 
 impl fmt::Display for Marker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.error.fmt(f)
+        if Search::offer(self.mark) { Ok(()) } else { self.error.fmt(f) }
     }
 }
 

@@ -1,4 +1,4 @@
-//! `Unavailable` and `Throttled` pass through `?`, with each kind of listener.
+//! Marked errors pass through `?`, with each kind of listener.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use keylane::{
-    Exhausted, FailurePolicy, IntoListener, OrderlyStatus, Reply, Throttled, Unavailable, listen,
+    Exhausted, FailurePolicy, IntoListener, OrderlyStatus, Permanent, Reply, Throttled,
+    Unavailable, listen,
 };
 
 use crate::support::*;
@@ -81,5 +82,44 @@ async fn a_throttled_call_uses_no_attempt_also_as_a_cause() {
 #[test]
 fn an_ordinary_error_uses_an_attempt() {
     let error = || anyhow::anyhow!("refused");
+    assert_eq!(successes(error, |service| listen::handler(move |_| service.call())), 7);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_mark_that_is_passed_to_context_uses_no_attempt() {
+    let unavailable = || anyhow::anyhow!("refused").context(Unavailable::new("the mail server"));
+    assert_eq!(successes_by_listener(unavailable), [10; 6]);
+    let throttled = || None::<()>.context(Throttled::new(MS)).context("send").unwrap_err();
+    assert_eq!(successes_by_listener(throttled), [10; 6]);
+}
+
+#[test]
+fn a_permanent_error_that_is_passed_to_context_is_not_retried() {
+    let rig = Rig::with_queues(1);
+    rig.produce(q(0), "a");
+    let letters = Letters::default();
+    let listener = listen::each(|_, _| {
+        "x".parse::<i64>().context(Permanent::new("not a number")).context("read the amount")?;
+        Ok(keylane::Outcome::Done)
+    });
+    let consumer = rig.builder().dead_letters(letters.clone()).start(listener).unwrap();
+    eventually("the dead letter", || consumer.metrics().dead_lettered == 1);
+    let (_, attempts, reason) = letters.sent.all().remove(0);
+    assert_eq!(attempts, 1);
+    assert!(reason.ends_with("read the amount: not a number: invalid digit found in string"));
+    consumer.stop(PATIENCE).unwrap();
+}
+
+#[test]
+fn an_error_that_only_quotes_a_mark_uses_an_attempt() {
+    struct Summary(Unavailable);
+
+    impl std::fmt::Display for Summary {
+        fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            write!(f, "the fallback has failed after {}", self.0)
+        }
+    }
+
+    let error = || anyhow::anyhow!("refused").context(Summary(Unavailable::new("an outage")));
     assert_eq!(successes(error, |service| listen::handler(move |_| service.call())), 7);
 }
