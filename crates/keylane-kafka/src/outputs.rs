@@ -6,10 +6,11 @@
 //! | [`flight`] | one batch in progress: which outputs may be enqueued, and which are unsent |
 //! | [`tally`] | counts the delivery reports |
 //! | [`destinations`] | the topics and partitions that exist |
+//! | [`search`] | finds the output that is to blame for a refused batch |
 //! | [`flaw`] | why a topic refuses an output, and which other outputs it would refuse |
 //! | [`rejections`] | the outputs that cannot be stored, for the engine's check |
 //!
-//! [Transactions](crate::transactions) use the last three too. The first batch starts the thread
+//! [Transactions](crate::transactions) use the last four too. The first batch starts the thread
 //! and its producer, so a consumer without outputs has neither.
 //!
 //! librdkafka retries an output by itself. Those retries must end before the next owner of the
@@ -26,7 +27,6 @@ use std::time::{Duration, Instant};
 use keylane_source::{OutputBatch, OutputCheck, OutputSink, QueueId, SourceError, Unsent};
 use parking_lot::Mutex;
 
-use crate::Error;
 use crate::producer::{KafkaProducer, KafkaProducerBuilder};
 use crate::signal::Signal;
 
@@ -34,6 +34,7 @@ pub(crate) mod destinations;
 pub(crate) mod flaw;
 mod flight;
 pub(crate) mod rejections;
+pub(crate) mod search;
 mod sender;
 pub(crate) mod tally;
 
@@ -98,17 +99,18 @@ pub(crate) struct Sink {
 }
 
 impl Sink {
-    /// Validates the producer's settings. `signal` is raised after each result.
+    /// `signal` is raised after each result. Invalid settings fail each batch instead of the source,
+    /// because most sources have no outputs.
     pub(crate) fn new(
         config: KafkaProducerBuilder,
         session: Duration,
         signal: Arc<Signal>,
-    ) -> Result<Self, Error> {
+    ) -> Self {
         let (sender, results) = channel();
-        Ok(Self {
-            output_max: config.output_max()?,
+        Self {
+            output_max: config.output_max().unwrap_or(usize::MAX),
             // More than half of a lease is left while the member's heartbeats succeed.
-            config: config.with_default_timeout(session / 2),
+            config: config.with_timeout_max(session / 2),
             rejections: Arc::default(),
             gate: Arc::default(),
             generation: Generation::default(),
@@ -116,7 +118,7 @@ impl Sink {
             reporter: Reporter { results: sender, signal },
             results,
             in_flight: HashMap::new(),
-        })
+        }
     }
 
     pub(crate) fn take_result(&mut self) -> Option<BatchResult> {
@@ -198,3 +200,6 @@ impl Drop for Sink {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -111,7 +111,7 @@ impl KafkaSource {
         let stable = stable.transpose()?;
         let producer = outputs.producer;
         let (outgoing, sink) = match outputs.exactly_once {
-            None => (None, Some(Sink::new(producer, options.session, Arc::clone(&signal))?)),
+            None => (None, Some(Sink::new(producer, options.session, Arc::clone(&signal)))),
             Some(settings) => {
                 let output_max = producer.output_max()?;
                 let thread =
@@ -256,6 +256,7 @@ impl Source for KafkaSource {
     }
 
     fn release(&mut self, queue: QueueId) {
+        self.withdraw_outputs(&[queue]);
         self.group.on_release(&mut context!(self), queue);
     }
 

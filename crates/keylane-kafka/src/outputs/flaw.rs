@@ -1,9 +1,4 @@
 //! Why a topic refuses an output, and which other outputs it would refuse too.
-//!
-//! A broker refuses a whole batch, and librdkafka usually reports its error for every message. The
-//! error suggests which of them is to blame. For a batch that is too large, that is not enough. But
-//! librdkafka sends a message alone if it exceeds `batch.size`, so that property is lowered until
-//! either no batch is refused, or the refused one has only one message.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -12,14 +7,11 @@ use rdkafka::types::RDKafkaRespErr;
 
 use super::destinations::METADATA_TIMEOUT;
 use crate::native::Code;
-use crate::producer::{KafkaProducer, KafkaProducerBuilder};
+use crate::producer::KafkaProducer;
 
 /// How long a verdict holds without transactions, if the topic's settings cannot be read. Trying
 /// the output again repeats its queue's uncommitted messages.
 const UNVERIFIED_FOR: Duration = Duration::from_secs(600);
-
-/// A timestamp that is less far ahead is put down to the difference between clocks.
-const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 
 /// The fastest zstd level that uses entropy coding.
 const LEVEL: i32 = 1;
@@ -37,7 +29,7 @@ pub(crate) enum Flaw {
 }
 
 impl Flaw {
-    fn is_about_size(code: Code) -> bool {
+    pub(super) fn is_about_size(code: Code) -> bool {
         code == RDKafkaRespErr::RD_KAFKA_RESP_ERR_MSG_SIZE_TOO_LARGE.into()
             || code == RDKafkaRespErr::RD_KAFKA_RESP_ERR_RECORD_LIST_TOO_LARGE.into()
     }
@@ -49,21 +41,36 @@ impl Flaw {
             || code == RDKafkaRespErr::RD_KAFKA_RESP_ERR_INVALID_RECORD.into()
     }
 
+    /// Returns the flaw of an output that was refused alone, with a code that suggests one.
+    fn of(code: Code, output: &Output) -> Option<Self> {
+        Some(if Self::is_about_size(code) {
+            Self::TooLarge
+        } else if code == RDKafkaRespErr::RD_KAFKA_RESP_ERR_INVALID_TIMESTAMP.into() {
+            // Without a timestamp of its own, this machine's clock is wrong, which is an outage.
+            if lead_ms(output)? > 0 { Self::TooNew } else { Self::TooOld }
+        } else if output.key().is_none() {
+            Self::NoKey
+        } else {
+            Self::Invalid
+        })
+    }
+
     /// Returns the topic's setting that decides on this flaw.
     fn setting(self) -> Option<&'static str> {
         match self {
             Self::TooLarge => Some("max.message.bytes"),
             Self::NoKey => Some("cleanup.policy"),
             Self::TooOld => Some("message.timestamp.before.max.ms"),
-            Self::TooNew | Self::Invalid => None,
+            Self::TooNew => Some("message.timestamp.after.max.ms"),
+            Self::Invalid => None,
         }
     }
 }
 
-fn is_in_future(output: &Output) -> bool {
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default() + CLOCK_SKEW_MAX;
-    let now = now.as_millis();
-    output.timestamp_ms().is_some_and(|at| u128::try_from(at).is_ok_and(|at| at > now))
+/// Returns how far an output's own timestamp is ahead of this machine's clock.
+fn lead_ms(output: &Output) -> Option<i64> {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
+    Some(output.timestamp_ms()?.saturating_sub(i64::try_from(now).ok()?))
 }
 
 /// Estimates an output's size after the producer's compression, whatever its codec.
@@ -73,66 +80,6 @@ fn compressed_size(output: &Output) -> usize {
     let bytes = parts.flatten().collect::<Vec<_>>().concat();
     let mut compressed = vec![0; zstd_safe::compress_bound(bytes.len())];
     zstd_safe::compress(&mut compressed[..], &bytes, LEVEL).unwrap_or(bytes.len())
-}
-
-/// An output of a refused request, which may be to blame.
-#[derive(Debug)]
-pub(crate) struct Refused {
-    flaw: Flaw,
-    output: Output,
-}
-
-impl Refused {
-    /// Returns the likeliest culprit among outputs that have failed with these errors.
-    pub(crate) fn among<'a>(failed: impl Iterator<Item = (Code, &'a Output)>) -> Option<Self> {
-        let mut failed = failed.peekable();
-        let code = failed.peek()?.0;
-        let suspects: Vec<_> = failed.filter(|one| one.0 == code).map(|one| one.1).collect();
-        let all = || suspects.iter().copied();
-        let dated = || all().filter(|output| output.timestamp_ms().is_some());
-        let newest = dated().max_by_key(|output| output.timestamp_ms());
-        let (flaw, output) = if Flaw::is_about_size(code) {
-            (Flaw::TooLarge, all().max_by_key(|output| output.size())?)
-        } else if let Some(newest) = newest.filter(|output| is_in_future(output)) {
-            // With several flawed messages in a batch, the error is always INVALID_RECORD.
-            (Flaw::TooNew, newest)
-        } else if code == RDKafkaRespErr::RD_KAFKA_RESP_ERR_INVALID_TIMESTAMP.into() {
-            (Flaw::TooOld, dated().min_by_key(|output| output.timestamp_ms())?)
-        } else if let Some(keyless) = all().find(|output| output.key().is_none()) {
-            (Flaw::NoKey, keyless)
-        } else if let [only] = suspects[..] {
-            (Flaw::Invalid, only)
-        } else {
-            return None;
-        };
-        Some(Self { flaw, output: output.clone() })
-    }
-
-    /// Returns the verdict on the output. If its batch may be to blame instead, lowers the batch
-    /// size in `config`, which must be that of the refused request.
-    pub(crate) fn judge(
-        self,
-        config: &mut KafkaProducerBuilder,
-        producer: Option<&KafkaProducer>,
-    ) -> Option<Verdict> {
-        let Self { flaw, output } = self;
-        if flaw == Flaw::TooLarge && output.size() < config.batch_bytes() {
-            let bytes = config.shrink_batches();
-            log::info!(
-                "kafka: {} refuses large batches; batch.size is now {bytes}",
-                output.topic()
-            );
-            return None;
-        }
-        let setting = producer.and_then(|producer| read_setting(producer, flaw, &output).ok());
-        if flaw == Flaw::NoKey && setting.as_ref().is_some_and(|policy| !policy.contains("compact"))
-        {
-            return None;
-        }
-        let is_compressed = flaw == Flaw::TooLarge && config.compresses();
-        let compressed = is_compressed.then(|| compressed_size(&output));
-        Some(Verdict { flaw, sample: output, compressed, setting, since: Instant::now() })
-    }
 }
 
 fn read_setting(producer: &KafkaProducer, flaw: Flaw, output: &Output) -> Result<String, Code> {
@@ -153,6 +100,22 @@ pub(crate) struct Verdict {
 }
 
 impl Verdict {
+    /// Judges an output that was refused alone. `reader` reads its topic's settings.
+    pub(super) fn new(
+        code: Code,
+        output: &Output,
+        is_compressed: bool,
+        reader: Option<&KafkaProducer>,
+    ) -> Option<Self> {
+        let mut flaw = Flaw::of(code, output)?;
+        let mut setting = reader.and_then(|reader| read_setting(reader, flaw, output).ok());
+        if setting.take_if(|policy| flaw == Flaw::NoKey && !policy.contains("compact")).is_some() {
+            flaw = Flaw::Invalid;
+        }
+        let compressed = (is_compressed && flaw == Flaw::TooLarge).then(|| compressed_size(output));
+        Some(Self { flaw, sample: output.clone(), compressed, setting, since: Instant::now() })
+    }
+
     pub(crate) fn sample(&self) -> &Output {
         &self.sample
     }
@@ -166,12 +129,21 @@ impl Verdict {
                     && self.compressed.is_none_or(|size| compressed_size(output) >= size)
             }
             Flaw::NoKey => output.key().is_none(),
-            Flaw::TooNew => output.timestamp_ms() >= sample.timestamp_ms() && is_in_future(output),
-            Flaw::TooOld => {
-                output.timestamp_ms().is_some_and(|at| Some(at) <= sample.timestamp_ms())
-            }
+            Flaw::TooNew => lead_ms(output).is_some_and(|lead| match self.limit_ms() {
+                Some(limit) => lead > limit,
+                None => lead > 0 && output.timestamp_ms() >= sample.timestamp_ms(),
+            }),
+            Flaw::TooOld => lead_ms(output).is_some_and(|lead| {
+                output.timestamp_ms() <= sample.timestamp_ms()
+                    || self.limit_ms().is_some_and(|limit| lead.saturating_neg() > limit)
+            }),
             Flaw::Invalid => output.key() == sample.key() && output.payload() == sample.payload(),
         }
+    }
+
+    /// Returns the topic's limit for a timestamp's distance from the broker's clock, if it is known.
+    fn limit_ms(&self) -> Option<i64> {
+        self.setting.as_ref()?.parse().ok()
     }
 
     /// Says why a covered output cannot be stored.
@@ -214,14 +186,12 @@ pub(super) mod tests {
 
     use super::*;
 
-    fn judged(code: RDKafkaRespErr, output: Output, codec: &str) -> Verdict {
-        let config = KafkaProducer::builder("localhost:1").set("batch.size", "1");
-        let refused = Refused::among([(code.into(), &output)].into_iter()).unwrap();
-        refused.judge(&mut config.set("compression.type", codec), None).unwrap()
+    fn judged(code: RDKafkaRespErr, output: Output, is_compressed: bool) -> Verdict {
+        Verdict::new(code.into(), &output, is_compressed, None).unwrap()
     }
 
     pub(in crate::outputs) fn too_large(output: Output) -> Verdict {
-        judged(TOO_LARGE, output, "none")
+        judged(TOO_LARGE, output, false)
     }
 
     fn noise(words: u64) -> Output {
@@ -230,38 +200,26 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn an_output_is_blamed_only_once_it_exceeds_the_batch_size() {
-        let mut config = KafkaProducer::builder("localhost:1");
-        let batch = [noise(1), noise(10_000), noise(2)];
-        let failed = || batch.iter().map(|output| (TOO_LARGE.into(), output));
-        let mut judge = || Refused::among(failed())?.judge(&mut config, None);
-        assert_eq!([judge(), judge(), judge()].map(|one| one.is_some()), [false, false, true]);
-        assert_eq!(config.batch_bytes(), 62_500);
-    }
-
-    #[test]
-    fn a_healthy_output_is_not_blamed_for_its_batch() {
-        let healthy = Output::to("t").with_key("a").with_timestamp_ms(7);
-        let at = |timestamp| healthy.clone().with_timestamp_ms(timestamp);
-        for (code, culprit, expected) in [
-            (INVALID_RECORD, Output::to("t"), Some(Flaw::NoKey)),
-            (INVALID_RECORD, at(i64::MAX), Some(Flaw::TooNew)),
-            (INVALID_TIMESTAMP, at(6), Some(Flaw::TooOld)),
-            (INVALID_RECORD, healthy.clone().with_payload("against the schema"), None),
-        ] {
-            let batch = [&healthy, &culprit, &healthy].map(|output| (code.into(), output));
-            let blamed = Refused::among(batch.into_iter()).map(|found| (found.flaw, found.output));
-            assert_eq!(blamed, expected.map(|flaw| (flaw, culprit)));
+    fn a_known_limit_decides_on_timestamps() {
+        let now = i64::try_from(SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap();
+        let in_hours = |hours: i64| Output::to("t").with_timestamp_ms(now + hours * 3_600_000);
+        for sign in [1, -1] {
+            let mut verdict = judged(INVALID_TIMESTAMP, in_hours(9 * sign), false);
+            verdict.setting = Some("7200000".to_owned());
+            let covered = [-3, 1, 3].map(|hours| verdict.covers(&in_hours(hours * sign)));
+            assert_eq!(covered, [false, false, true], "{verdict:?}");
         }
     }
 
     #[test]
     fn with_compression_a_larger_text_is_not_too_large() {
         let text = Output::to("t").with_payload("text ".repeat(10_000));
-        for (codec, expected) in [("none", [false, true, true]), ("lz4", [false, true, false])] {
-            let verdict = judged(TOO_LARGE, noise(1_000), codec);
+        for (is_compressed, expected) in
+            [(false, [false, true, true]), (true, [false, true, false])]
+        {
+            let verdict = judged(TOO_LARGE, noise(1_000), is_compressed);
             let covered = [&noise(999), &noise(1_001), &text].map(|output| verdict.covers(output));
-            assert_eq!(covered, expected, "{codec}");
+            assert_eq!(covered, expected);
         }
     }
 
@@ -273,12 +231,12 @@ pub(super) mod tests {
         for (code, sample, covered, other) in [
             (INVALID_RECORD, Output::to("t"), noise(1), Output::to("t").with_key("")),
             (INVALID_RECORD, at(7), keyed.clone(), keyed.clone().with_payload("")),
-            (INVALID_RECORD, at(far), at(far + 1), at(far - 1)),
+            (INVALID_TIMESTAMP, at(far), at(far + 1), at(far - 1)),
             (INVALID_TIMESTAMP, at(far), at(far), keyed.clone()),
             (INVALID_TIMESTAMP, at(7), at(6), at(8)),
             (INVALID_TIMESTAMP, at(7), at(7), keyed.clone()),
         ] {
-            let verdict = judged(code, sample, "none");
+            let verdict = judged(code, sample, false);
             assert!(verdict.covers(&covered) && !verdict.covers(&other), "{verdict:?}");
         }
     }

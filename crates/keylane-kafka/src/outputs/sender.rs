@@ -13,12 +13,12 @@ use keylane_source::{Output, OutputBatch, SourceError};
 use parking_lot::Mutex;
 
 use super::destinations::{Destinations, RECHECK_EVERY};
-use super::flaw::Refused;
 use super::flight::{Flight, Sequenced};
 use super::rejections::Rejections;
+use super::search::Search;
 use super::tally::{Reports, Tally};
 use super::{Gate, Generation, Input, Reporter, Sink};
-use crate::producer::{KafkaProducer, KafkaProducerBuilder};
+use crate::producer::KafkaProducer;
 use crate::transactions::Activity;
 
 /// How long a failed producer may await the responses to its requests in flight. Outputs without a
@@ -28,7 +28,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 const WITHDRAWN: &str = "they were withdrawn, because a partition's assignment or lease has ended";
 
 pub(super) struct Sender {
-    config: KafkaProducerBuilder,
+    search: Search,
     gate: Arc<Mutex<Gate>>,
     inbox: mpsc::Sender<Input>,
     reporter: Reporter,
@@ -64,7 +64,7 @@ impl Connection {
 impl Sender {
     pub(super) fn new(sink: &Sink, inbox: mpsc::Sender<Input>) -> Self {
         Self {
-            config: sink.config.clone(),
+            search: Search::new(sink.config.clone()),
             gate: Arc::clone(&sink.gate),
             inbox,
             reporter: sink.reporter.clone(),
@@ -123,7 +123,8 @@ impl Sender {
             return Ok(());
         }
         let tally = Arc::new(Tally::new(self.inbox.clone()));
-        let producer = self.config.build_gapless(&self.activity, &tally);
+        let config = self.search.config();
+        let producer = config.build_gapless(&self.activity, &tally);
         let producer = producer.map_err(|error| error.to_string())?;
         let mut gate = self.gate.lock();
         gate.producer = Some(producer.clone());
@@ -131,7 +132,7 @@ impl Sender {
             producer,
             generation: gate.generation,
             tally,
-            sequenced: Sequenced::new(self.config.partitioner()),
+            sequenced: Sequenced::new(config.partitioner()),
             flights: BTreeMap::new(),
             has_refused: false,
         });
@@ -183,8 +184,10 @@ impl Sender {
     /// Drops a producer that cannot continue, and fails its batches.
     fn retire_if_failed(&mut self) {
         let generation = self.gate.lock().generation;
-        let must_end =
-            |current: &mut Connection| current.generation != generation || current.has_failed();
+        let has_old_settings = self.search.abandon_if_old(Instant::now());
+        let must_end = |current: &mut Connection| {
+            has_old_settings || current.generation != generation || current.has_failed()
+        };
         let Some(connection) = self.connection.take_if(must_end) else { return };
         let producer = &connection.producer;
         let is_withdrawn = connection.generation != generation;
@@ -196,17 +199,15 @@ impl Sender {
         self.destinations.forget_verified();
         let failure = producer.take_failure();
         let refused = failure.iter().flat_map(|failure| &failure.refused);
-        let refused =
-            refused.filter_map(|(number, code)| Some((*code, connection.output(*number)?)));
-        if let Some(refused) = Refused::among(refused)
-            && let Some(verdict) = refused.judge(&mut self.config, Some(producer))
-        {
+        let resolve = |(number, code): &(usize, _)| Some((*code, connection.output(*number)?));
+        let refused: Vec<_> = refused.filter_map(resolve).collect();
+        if let Some(verdict) = self.search.on_refusal(&refused, Some(producer), Instant::now()) {
             self.rejections.add(verdict, Instant::now());
         }
         let reason = match &failure {
             _ if is_withdrawn => WITHDRAWN,
             Some(failure) => &failure.text,
-            None => "their producer has failed",
+            None => "their producer was replaced",
         };
         for (first, mut flight) in connection.flights {
             let Reports { stored, .. } = connection.tally.take(first);

@@ -180,7 +180,16 @@ impl KafkaProducerBuilder {
         self.with_default_timeout(BULK_TIMEOUT).set_default(BULK_LINGER.0, BULK_LINGER.1)
     }
 
-    pub(crate) fn with_default_timeout(self, timeout: Duration) -> Self {
+    /// Limits how long a message is retried after its linger, even if the user has set a longer time.
+    pub(crate) fn with_timeout_max(self, timeout: Duration) -> Self {
+        let most = (timeout + self.linger()).as_millis();
+        let set = self.properties.find("message.timeout.ms").and_then(|(_, ms)| ms.parse().ok());
+        // For librdkafka, zero is no limit.
+        let timeout_ms = set.filter(|ms| (1..most).contains(ms)).unwrap_or(most);
+        self.replace("message.timeout.ms", &timeout_ms.to_string())
+    }
+
+    fn with_default_timeout(self, timeout: Duration) -> Self {
         let timeout_ms = (timeout + self.linger()).as_millis().to_string();
         self.set_default("message.timeout.ms", &timeout_ms)
     }

@@ -25,6 +25,9 @@ impl KafkaSource {
         let deadline = Instant::now() + timeout.min(TIMEOUT_MAX);
         self.group.stop_nudging();
         self.fetcher.suspend();
+        if let Some(sink) = &mut self.sink {
+            sink.withdraw();
+        }
         // Send the last commits at once: there may be no time to wait for a request in flight.
         if !self.committer.has_refused() {
             self.committer.flush_commits(&mut context!(self), &mut self.cluster, Instant::now());
@@ -33,9 +36,6 @@ impl KafkaSource {
         // From here on, every revoke is acknowledged at once.
         self.closed = true;
         self.committer.close_outputs();
-        if let Some(sink) = &mut self.sink {
-            sink.withdraw();
-        }
         self.committer.fail_commits(&mut context!(self), &mut self.cluster);
         let left = self.leave(deadline);
         // Return only commit results. The engine requested the close, so it needs no events for its

@@ -147,14 +147,13 @@ impl KafkaSource {
         }
     }
 
-    fn withdraw_outputs(&mut self, queues: &[QueueId]) {
+    pub(super) fn withdraw_outputs(&mut self, queues: &[QueueId]) {
         if let Some(sink) = &mut self.sink {
             sink.withdraw_from(queues);
         }
     }
 
     fn complete_revoke(&mut self, queues: &[QueueId]) {
-        self.withdraw_outputs(queues);
         self.offsets.hold_positions(&mut context!(self));
         self.group.record_revoke(&context!(self), &mut self.cluster);
         queues.iter().for_each(|queue| self.fetcher.detach(*queue));

@@ -13,7 +13,7 @@ use super::refusals::Refusals;
 use super::{Failure, Job, Kind, PAUSE, Part, STEP_TIMEOUT, Shared, Step, Stored, offsets, size};
 use crate::native::{Code, Group, list_committing};
 use crate::outputs::destinations::{Destinations, RECHECK_EVERY, is_unplaced};
-use crate::outputs::flaw::Refused;
+use crate::outputs::search::Search;
 use crate::producer::{KafkaProducer, KafkaProducerBuilder};
 use crate::signal::Signal;
 use crate::{Error, acl};
@@ -24,7 +24,7 @@ mod tests;
 
 /// The state of the transaction thread.
 pub(super) struct Writer {
-    config: KafkaProducerBuilder,
+    search: Search,
     shared: Arc<Shared>,
     /// The current producer. `None` if it was dropped and has not been replaced yet.
     producer: Option<Arc<KafkaProducer>>,
@@ -60,7 +60,8 @@ impl Writer {
         let first = config.build_transactional(shared.id.as_str(), &shared.activity)?;
         let destinations = Destinations::new(Arc::clone(&shared.rejections));
         let producer = Some(Arc::new(first));
-        Ok(Self { config, shared, producer, is_ready: false, has_started: false, destinations })
+        let search = Search::new(config);
+        Ok(Self { search, shared, producer, is_ready: false, has_started: false, destinations })
     }
 
     pub(super) fn run(
@@ -71,6 +72,9 @@ impl Writer {
     ) {
         let mut has_failed = false;
         loop {
+            if self.search.abandon_if_old(Instant::now()) {
+                self.producer = None;
+            }
             // Initialize even without a job: offsets cannot be looked up while an earlier process's
             // transaction is still open.
             let ready = self.make_ready();
@@ -139,7 +143,9 @@ impl Writer {
         if cause == Some(Cause::Output) {
             self.destinations.forget_verified();
         }
-        if let Err(refusal) = &result {
+        if let Err(refusal) = &result
+            && !refusal.refused.is_empty()
+        {
             self.find_flawed(&refusal.refused, &valid);
         }
         let stored = result.map_or_else(|refusal| refusal.stored, |()| Stored::Yes);
@@ -152,13 +158,13 @@ impl Writer {
     /// smaller.
     fn find_flawed(&mut self, refused: &[(usize, Code)], commits: &[&Part]) {
         let outputs: Vec<_> = commits.iter().flat_map(|part| &part.outputs).collect();
-        let failed =
-            refused.iter().filter_map(|(index, code)| Some((*code, *outputs.get(*index)?)));
-        let Some(suspect) = Refused::among(failed) else { return };
-        match suspect.judge(&mut self.config, self.producer.as_deref()) {
-            Some(verdict) => self.shared.rejections.add(verdict, Instant::now()),
-            None => self.producer = None,
+        let resolve = |(index, code): &(usize, Code)| Some((*code, *outputs.get(*index)?));
+        let failed: Vec<_> = refused.iter().filter_map(resolve).collect();
+        let now = Instant::now();
+        if let Some(verdict) = self.search.on_refusal(&failed, self.producer.as_deref(), now) {
+            self.shared.rejections.add(verdict, now);
         }
+        self.producer = None;
     }
 
     fn verify(&mut self, part: &Part) -> Result<(), String> {
@@ -184,8 +190,12 @@ impl Writer {
         let result = self.transact(group, commits);
         let bytes = commits.iter().map(|part| part.bytes).sum();
         let limit = self.shared.bytes_max.load(Ordering::Relaxed);
-        let next =
-            size::next_limit(limit, bytes, start.elapsed(), self.config.transaction_timeout());
+        let next = size::next_limit(
+            limit,
+            bytes,
+            start.elapsed(),
+            self.search.config().transaction_timeout(),
+        );
         self.shared
             .bytes_max
             .store(if result.is_ok() { next } else { next.min(limit) }, Ordering::Relaxed);
@@ -255,7 +265,7 @@ impl Writer {
         }
         if self.producer.is_none() {
             self.shared.refusals.lock().check(Instant::now())?;
-            let made = self.config.build_transactional(self.id(), &self.shared.activity);
+            let made = self.search.config().build_transactional(self.id(), &self.shared.activity);
             let made = made.map_err(|error| Failure::new(Kind::Producer, error))?;
             self.producer = Some(Arc::new(made));
             self.is_ready = false;

@@ -180,7 +180,7 @@ fn a_stale_generation_is_not_blamed_on_an_output() {
     let mut writer = writer(KafkaProducer::builder(setup.cluster().bootstrap_servers()));
     let stale = RDKafkaRespErr::RD_KAFKA_RESP_ERR_ILLEGAL_GENERATION;
     for (code, expected) in [(Code::UNKNOWN, Cause::Output), (stale.into(), Cause::Group)] {
-        let producer = writer.config.clone().build().unwrap();
+        let producer = writer.search.config().build().unwrap();
         let too_large = RDKafkaRespErr::RD_KAFKA_RESP_ERR_MSG_SIZE_TOO_LARGE;
         setup.cluster().request_errors(Produce, &[too_large]);
         producer.send_outputs(&[Output::to("t")], 0).unwrap();

@@ -181,7 +181,7 @@ fn a_member_that_was_cut_off_stores_nothing_after_its_successor() {
     }
 }
 
-/// The member's outputs for step 1 wait in its producer, whose timeout would outlast the cut.
+/// The member's outputs for step 1 wait in its producer, with a timeout that would outlast the cut.
 #[test]
 fn a_member_that_was_cut_off_stores_no_output_after_its_successor_at_least_once() {
     let Some(copying) = Copying::new() else { return };

@@ -24,6 +24,7 @@ with_each_guarantee!(
     an_output_above_its_topics_limit_blocks_only_its_key_until_the_limit_is_raised,
     an_output_without_a_key_for_a_compacted_topic_blocks_only_its_message,
     an_output_from_the_far_future_blocks_only_its_message,
+    outputs_that_are_too_old_fail_no_newer_one,
     an_output_for_a_missing_topic_blocks_only_its_key,
     batches_above_the_topics_limit_fail_no_message,
     an_incompressible_output_fails_no_larger_text,
@@ -172,4 +173,28 @@ fn an_incompressible_output_fails_no_larger_text(guarantee: Guarantee) {
     let stored = flow.messages(&flow.outputs.topic);
     assert!(stored.iter().all(|output| output.payload().unwrap().starts_with(b"text")));
     assert_eq!(stored.iter().map(Message::key).collect::<HashSet<_>>().len(), 16);
+}
+
+/// Old outputs with ascending timestamps share a batch with fresh ones. None has a key.
+fn outputs_that_are_too_old_fail_no_newer_one(guarantee: Guarantee) {
+    let settings = [("message.timestamp.before.max.ms", "3600000")];
+    let Some(flow) = Flow::with_output_settings("past", guarantee, &settings) else { return };
+    flow.stage.broker.fill(0, 0..200);
+    let topic = flow.outputs.topic.clone();
+    let listener = listen::handler(move |message: &Message| {
+        let copy = Output::copy_of(&topic, message);
+        Outcome::DoneWith(vec![match message.offset().get() {
+            old @ 150..160 => copy.with_timestamp_ms(old.cast_signed()),
+            _ => copy,
+        }])
+    });
+    let policy = FailurePolicy::default().attempts_max(1).then(Exhausted::Skip);
+    let builder = Consumer::builder(flow.patient_source().build().unwrap()).failure(policy);
+    // Ten failures in a row would look like an outage.
+    let consumer = builder.circuit_breaker(None).dead_letter_budget(None).start(listener).unwrap();
+    flow.stage.until_committed(PARTITIONS);
+    assert_eq!(consumer.metrics().skipped, 10);
+    consumer.stop(STOP).unwrap();
+    let stored = flow.messages(&flow.outputs.topic);
+    assert_eq!(stored.iter().map(Message::payload).collect::<HashSet<_>>().len(), 190);
 }
