@@ -11,7 +11,7 @@
 //! Bytes are divided the same way. A message larger than its queue's share is admitted when that
 //! queue has nothing in flight and the total allows it. A message larger than the whole budget is
 //! admitted alone, when nothing is in flight. Both rules are [relaxed](super::overflow) if messages
-//! are stuck.
+//! are stuck. Outputs count until they are stored, but do not take away another queue's reserve.
 //!
 //! Messages that are [parked](Parked) behind their own key do not count as messages. Their bytes
 //! and overhead are limited to the shared half. The index of the spill file may take a further
@@ -269,8 +269,10 @@ impl Budget {
             return None;
         }
         let first = used.messages == 0;
-        let is_reserved =
-            self.overflow.frees_reserves() && used.bytes + bytes <= self.reserve.bytes;
+        // Outputs are never refused, so those of one queue can fill the reserves of all.
+        let fits_without_outputs = self.total.bytes - self.outputs + bytes <= self.max.bytes;
+        let is_reserved = (self.overflow.frees_reserves() || fits_without_outputs)
+            && used.bytes + bytes <= self.reserve.bytes;
         if self.total.bytes + bytes > self.max.bytes && !is_reserved {
             // A newly assigned queue gets one message even if other queues still use its reserve.
             let fits = first && bytes <= self.reserve.bytes && self.total.bytes <= self.max.bytes;
