@@ -37,6 +37,8 @@ pub(crate) struct EngineOptions {
     /// Whether the source is RocketMQ or the program's own. Kafka's default order is only a part of
     /// the service's normalization.
     may_order_by_queue: bool,
+    /// Whether no setting overrides the `route_version` that follows from the keys.
+    derives_version: bool,
     pub(crate) routings: Routings,
 }
 
@@ -75,6 +77,7 @@ impl EngineOptions {
         for (name, value) in defaults::ALWAYS.iter().chain(with_sink) {
             settings.built_in(name, value);
         }
+        let derives_version = settings.layer("route_version").is_none();
         if let Some(version) = routings.version().filter(|_| !settings.is_off("route_version")) {
             settings.built_in("route_version", version);
             if routings.in_use().any(|routing| routing.key.is_some()) {
@@ -84,7 +87,8 @@ impl EngineOptions {
         let can_be_off =
             |name: &str| name.contains('.') || OPTIONAL.split(' ').any(|it| it == name);
         let may_order_by_queue = has_own_source || routing.source_key.is_some();
-        Ok(Self { options: settings.rest(can_be_off)?, tenants, may_order_by_queue, routings })
+        let options = settings.rest(can_be_off)?;
+        Ok(Self { options, tenants, may_order_by_queue, derives_version, routings })
     }
 
     /// Creates the engine's builder with these options.
@@ -131,7 +135,12 @@ impl EngineOptions {
             let watches = Arc::clone(watches);
             builder = builder.barrier(move |message| watches.of(message).is_barrier(message));
         }
-        self.tenants.iter().cloned().fold(builder, Builder::tenants).options(self.options.clone())
+        let topics = self.routings.routes().map(|(topic, routing)| {
+            let version = self.derives_version.then(|| routing.version().unwrap_or(0));
+            (topic.to_owned(), version, routing.fingerprint())
+        });
+        let builder = self.tenants.iter().cloned().fold(builder, Builder::tenants);
+        builder.options(self.options.clone()).derived_routing(topics.collect())
     }
 }
 
@@ -147,7 +156,7 @@ impl TenantsTable {
             (Some(_), true) => return invalid("by_topic conflicts with a tenant field or header"),
             (Some(field), false) => {
                 let routing = Arc::clone(routing);
-                Tenants::by(move |it| Ok(tenant_of(&routing, it))).version(field.version())
+                Tenants::by(move |it| Ok(tenant_of(&routing, it))).derived_version(field.version())
             }
             (None, true) => Tenants::by_topic(),
             (None, false) if limits == keylane::Limits::default() => return Ok(None),

@@ -25,7 +25,7 @@ pub use crashes::CrashIsolation;
 pub use failure::{Exhausted, FailurePolicy, Refused};
 pub use flow::{Adaptive, CircuitBreaker, DeadLetterBudget, Rate};
 pub(crate) use flow::{Ceiling, FlowConfig};
-pub(crate) use order::FormerOrder;
+pub(crate) use order::{FormerOrder, RoutingCodes, TopicRouting};
 pub(crate) use rules::is_of_topic;
 pub use rules::{Effect, Rule, Subject, Until};
 pub use tenants::{Limits, Tenants};
@@ -163,6 +163,8 @@ pub(crate) struct Config {
     pub(crate) spill: Option<(PathBuf, u64)>,
     pub(crate) metadata_by_key: Option<bool>,
     pub(crate) route_version: Option<u32>,
+    /// Set if a service has derived the versions of `route_by` and `order_by` from its settings.
+    pub(crate) derived_routing: Option<Vec<TopicRouting>>,
     pub(crate) batch_distinct_keys: bool,
     pub(crate) stop_at_end: bool,
     pub(crate) commit_interval: Duration,
@@ -242,6 +244,7 @@ impl Default for Config {
             spill: None,
             metadata_by_key: None,
             route_version: None,
+            derived_routing: None,
             batch_distinct_keys: false,
             stop_at_end: false,
             commit_interval: Duration::from_secs(1),

@@ -1,4 +1,5 @@
-//! Combines the routes' versions of routing, because commit metadata has one for the whole consumer.
+//! Combines the routes' versions of routing into the consumer's. Commit metadata stores these beside
+//! the versions of its own topic, because releases up to 0.2.0 read no others.
 
 use std::sync::Arc;
 

@@ -10,7 +10,7 @@ use keylane_source::advice::{KeyAdvice, KeyChanges};
 use super::ConsumerBuilder;
 #[cfg(doc)]
 use crate::Consumer;
-use crate::config::NoKey;
+use crate::config::{NoKey, TopicRouting};
 use crate::outcome::BoxError;
 
 /// # Keys
@@ -33,11 +33,17 @@ impl ConsumerBuilder {
     /// An error or a panic counts as a failed attempt of the message, and all its later attempts
     /// fail too, until its retries are exhausted. No other message waits for it.
     ///
+    /// A message that gets `None` is not ordered with those of any key. So return an error if a
+    /// message lacks the key that it should have, which keeps it from the listener:
+    ///
     /// ```
     /// # use keylane::*;
     /// # let builder = Consumer::builder(keylane_testkit::script::Script::new().source());
-    /// let builder = builder.route_version(1).route_by(|message| {
-    ///     Ok(message.headers().get("account").flatten().map(Bytes::copy_from_slice))
+    /// let builder = builder.route_by(|message| match message.headers().last("account").flatten() {
+    ///     Some(account) => Ok(Some(Bytes::copy_from_slice(account))),
+    ///     // A tombstone without the header is a barrier.
+    ///     None if message.payload().is_none() && message.key().is_some() => Ok(None),
+    ///     None => Err("the header `account` is missing".into()),
     /// });
     /// ```
     #[doc(alias("ordering_key"))]
@@ -49,6 +55,7 @@ impl ConsumerBuilder {
         (self.config.order_by, self.config.former_order_by) = (None, None);
         self.config.key_advice = None;
         self.config.routed_topics = None;
+        self.config.derived_routing = None;
         self
     }
 
@@ -97,16 +104,33 @@ impl ConsumerBuilder {
         self
     }
 
+    /// Declares that the versions of `route_by` and `order_by` are computed from what the functions
+    /// do, so that commit metadata needs no check. Each entry has a topic, its own `route_version`
+    /// if any, and its own version of `order_by`; its metadata stays valid while they are unchanged.
+    /// Call it after those methods. For `keylane-service`; not a stable API.
+    #[doc(hidden)]
+    pub fn derived_routing(mut self, topics: Vec<(String, Option<u32>, u32)>) -> Self {
+        let topics = topics.into_iter().map(|(topic, route_version, order_version)| TopicRouting {
+            topic,
+            route_version,
+            order_version,
+        });
+        self.config.derived_routing = Some(topics.collect());
+        self
+    }
+
     /// Declares the version of [`route_by`](Self::route_by), which is stored with each commit.
-    /// Change it whenever a message may get another routing key. Default: none, which is stored
-    /// as 0.
+    /// Default: none, which is stored as 0.
     ///
-    /// After a change, everything from the committed offset on is redelivered,
-    /// so that the new keys see their messages in order. Without a new version, that happens only
-    /// once the commit metadata contradicts the routing. An orderly listener, `newest_per_key` and
-    /// [`metadata_by_key`](Self::metadata_by_key) depend on the version.
+    /// After a change, everything from the committed offset on is redelivered, so that the new keys
+    /// see their messages in order. Without a new version, that happens only once the commit
+    /// metadata contradicts the routing. With exactly-once outputs, such a queue waits instead,
+    /// and health reports what to do.
     pub fn route_version(mut self, version: u32) -> Self {
         self.config.route_version = Some(version);
+        for topic in self.config.derived_routing.iter_mut().flatten() {
+            topic.route_version = None;
+        }
         self
     }
 
@@ -201,8 +225,8 @@ impl ConsumerBuilder {
     /// Like [`route_by`](Self::route_by), it must be pure and must not block. A panic is a failed
     /// attempt.
     ///
-    /// Change `version` whenever a message may get another result: commit metadata that lists keys
-    /// is read only under the version that wrote it. Version 0 also reads what was written under
+    /// Commit metadata that lists keys is read only under the `version` that wrote it, and only if
+    /// the listed messages still get the same results. Version 0 also reads what was written under
     /// neither this option nor a default order, so start at 1 if the function merges keys. A later
     /// call of `route_by` removes this function, and modes without routing keys ignore it.
     pub fn order_by(
@@ -213,6 +237,7 @@ impl ConsumerBuilder {
         self.config.order_by = Some((version, Arc::new(order)));
         self.config.former_order_by = None;
         self.config.keeps_queue_lanes = false;
+        self.config.derived_routing = None;
         self
     }
 
@@ -248,8 +273,8 @@ impl ConsumerBuilder {
     /// Lets commit metadata list unfinished keys when finished offsets do not fit. Default: `true`,
     /// except with `route_by`.
     ///
-    /// With `route_by` it needs [`route_version`](Self::route_version), and an undeclared change of
-    /// routing can lose messages.
+    /// With `route_by` it needs [`route_version`](Self::route_version). A queue's next owner then
+    /// reads the listed messages twice, first to check that they still have the same keys.
     pub fn metadata_by_key(mut self, enable: bool) -> Self {
         self.config.metadata_by_key = Some(enable);
         self

@@ -30,6 +30,8 @@ pub(super) const BY_TOPIC: u64 = 1 << u32::BITS;
 pub struct Tenants {
     pub(crate) name: RouteBy,
     pub(crate) version: Option<u64>,
+    /// Whether the version changes with the function, without the user's doing.
+    pub(crate) is_derived: bool,
     pub(crate) limits: Limits,
     pub(crate) holds_on_try_later: bool,
     pub(crate) mixes_batches: bool,
@@ -45,7 +47,14 @@ impl Tenants {
         name: impl Fn(&Message) -> Result<Option<Bytes>, BoxError> + Send + Sync + 'static,
     ) -> Self {
         let (name, limits) = (Arc::new(name), Limits::default());
-        Self { name, version: None, limits, holds_on_try_later: false, mixes_batches: false }
+        Self {
+            name,
+            version: None,
+            is_derived: false,
+            limits,
+            holds_on_try_later: false,
+            mixes_batches: false,
+        }
     }
 
     /// Makes each topic a tenant, so that [weights](Limits::weight) set priorities between topics.
@@ -59,18 +68,28 @@ impl Tenants {
                 original => Bytes::copy_from_slice(original.as_bytes()),
             }))
         };
-        Self { version: Some(BY_TOPIC), ..Self::by(topic) }
+        Self { version: Some(BY_TOPIC), is_derived: true, ..Self::by(topic) }
     }
 
     /// Declares the version of the tenant function, which lets commit metadata list whole tenants.
     /// The consumer can then read past one tenant's backlog by more than `span_max`, and a restart
     /// does not repeat the other tenants' messages. Default: none.
     ///
-    /// **Change it whenever the function changes**, or a restart may skip unfinished messages.
+    /// Before a queue's next owner relies on such a list, it reads the listed messages once to check
+    /// that they still have the same tenants. A new version discards the list without that check.
     #[must_use]
     pub fn version(mut self, version: u32) -> Self {
         self.version = Some(version.into());
+        self.is_derived = false;
         self
+    }
+
+    /// Like [`version`](Self::version), for a version that is computed from what the function does,
+    /// so that a list needs no check. For `keylane-service`; not a stable API.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn derived_version(self, version: u32) -> Self {
+        Self { is_derived: true, ..self.version(version) }
     }
 
     /// Sets the limits of every tenant. A [`Rule`](crate::Rule) can override them for one tenant.

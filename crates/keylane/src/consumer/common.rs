@@ -126,6 +126,7 @@ impl Consumer {
     ///
     /// Levelling cancels no call. It ends early at a failing, paused, postponed or stalled key,
     /// once it cannot finish within the deadline, or when `stop` is called.
+    /// With tenants, it finishes the oldest messages if there is no time for all.
     /// [`StopReport::redelivered`] counts the finished messages that a restart then repeats.
     ///
     /// ```

@@ -106,9 +106,12 @@ impl Consumer {
     /// or lease. If the broker has deleted the target offset, reading continues at the first
     /// remaining message.
     ///
+    /// It also releases a queue with exactly-once outputs that waits after a change of routing. The
+    /// outputs of the replayed messages are then stored again.
+    ///
     /// # Errors
     ///
-    /// If the queue is not being read, the position is past its end, or the consumer is stopping.
+    /// If the queue is otherwise not being read, the position is past its end, or the consumer is stopping.
     pub fn seek(&self, queue: QueueId, to: SeekTo) -> Result<(), ControlError> {
         self.threads.source_loop.lock().seek(queue, to, self.threads.shared.clock.now())
     }

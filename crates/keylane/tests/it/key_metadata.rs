@@ -1,5 +1,7 @@
 //! Commit metadata by key, and changes of routing between restarts.
 
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+
 use keylane::source::ResetCause;
 use keylane::{Consumer, ConsumerBuilder, Event, Message, Outcome, listen};
 use keylane_testkit::script::Script;
@@ -137,6 +139,33 @@ fn other_routing_discards_the_keys() {
 }
 
 #[test]
+fn a_changed_function_with_the_old_version_loses_no_message() {
+    // The first message of each key keeps its route, so the listed offsets do not reveal the change.
+    fn route(message: &Message) -> Vec<u8> {
+        match message.offset().get() {
+            7_000 => b"other".to_vec(),
+            _ => message.key().unwrap().to_vec(),
+        }
+    }
+    type Options = fn(ConsumerBuilder) -> ConsumerBuilder;
+    let changes: [(Options, Options); 3] = [
+        (by_own_key, |it| it.route_by(|it| Ok(Some(route(it).into())))),
+        (by_own_key, |it| it.route_by(|it| Ok(Some(route(it).into()))).route_threads(2)),
+        (|it| it.order_by(1, |_, _| None), |it| it.order_by(1, |it, _| Some(route(it)))),
+    ];
+    for (before, after) in changes {
+        let versioned = |it: ConsumerBuilder| it.route_version(1).metadata_by_key(true);
+        let script = topic(8_000);
+        fail_even(&script, |it| versioned(before(it))).0.stop(PATIENCE).unwrap();
+        // The opposite case: an owner with the same function repeats nothing.
+        let (unchanged, _) = fail_even(&script, |it| versioned(before(it)));
+        unchanged.pause_queue(q(0)).unwrap();
+        assert_eq!(unchanged.stop(PATIENCE).unwrap().finished, 0);
+        assert_eq!(finish(&script, |it| versioned(after(it))), (4_000, true));
+    }
+}
+
+#[test]
 fn route_by_without_a_version_discards_the_keys_of_version_zero() {
     let script = topic(8_000);
     let opted_in = |it| by_own_key(it).route_version(0).metadata_by_key(true);
@@ -169,8 +198,10 @@ fn a_message_whose_routing_fails_once_is_not_finished_by_key() {
     fail_even(&script, |it| by_key(by_own_key(it))).0.stop(PATIENCE).unwrap();
 
     // Key 2 recovers, except for one message that cannot be routed in this run.
-    let route = |it: &Message| match it.offset().get() {
-        4_002 => Err("the lookup failed".into()),
+    // The function still succeeds for it while the list is verified.
+    let is_verified = AtomicBool::new(false);
+    let route = move |it: &Message| match it.offset().get() {
+        4_002 if is_verified.swap(true, SeqCst) => Err("the lookup failed".into()),
         _ => Ok(it.key_bytes().cloned()),
     };
     let builder = Consumer::builder(script.restart()).failure(no_retry()).route_by(route);

@@ -9,6 +9,8 @@ use keylane_testkit::script::Script;
 use crate::support::*;
 
 mod embedded;
+mod reserve;
+mod routing;
 mod transactions;
 
 type Builder = ConsumerBuilder;

@@ -183,6 +183,18 @@ fn a_state_that_was_superseded_behind_a_failing_one_is_not_repeated() {
 }
 
 #[test]
+fn a_key_ends_on_its_newest_state_after_route_by_is_corrected() {
+    for fetch_max in [1, 100] {
+        let topic = Topic::new(KEYS);
+        let builder = || topic.builder().newest_per_key(|_| true).fetch_max(fetch_max);
+        topic.run(builder().route_by(by_offset), &[0], 5);
+        let calls = topic.finish(builder().route_by(by_key));
+        assert_eq!(calls.into_iter().rfind(|at| [0, 3, 5].contains(at)), Some(5));
+        assert_eq!(topic.withdrawals(), 1);
+    }
+}
+
+#[test]
 fn messages_that_have_passed_an_unroutable_one_are_not_repeated() {
     let route = |message: &Message| match message.offset().get() {
         0 => Err("no customer".into()),
@@ -208,8 +220,9 @@ fn what_an_operator_has_skipped_is_not_repeated() {
     assert_eq!(topic.withdrawals(), 0);
 }
 
+/// This looks like a change of routing, which costs one replay and loses nothing.
 #[test]
-fn a_message_that_was_skipped_behind_an_uncommitted_one_is_not_repeated() {
+fn a_message_that_was_skipped_behind_an_uncommitted_one_is_repeated_in_order() {
     let topic = Topic::new(&["ann", "ann", "bob"]);
     let calls = Log::default();
     let start = |commits: bool| {
@@ -229,7 +242,9 @@ fn a_message_that_was_skipped_behind_an_uncommitted_one_is_not_repeated() {
     consumer.stop(PATIENCE).unwrap();
     let before = calls.len();
     start(true).wait().unwrap();
-    assert_eq!((&calls.all()[before..], topic.withdrawals()), (&[0][..], 0));
+    let mut repeated = calls.all().split_off(before);
+    assert_eq!(repeated.extract_if(.., |at| *at == 2).count(), 1);
+    assert_eq!((repeated, topic.withdrawals()), (vec![0, 1], 1));
 }
 
 #[test]
@@ -247,14 +262,10 @@ fn options_that_only_widen_lanes_keep_the_list() {
     assert_eq!(consumer.wait().unwrap().finished, 3);
 }
 
-/// An orderly listener is left out of the correction, because it depends on `route_version`.
 #[test]
 fn every_kind_of_listener_replays_after_a_correction_and_only_then() {
     let kinds = Kind::ALL.into_iter().chain([Kind::PerShard]);
     for (kind, is_corrected) in kinds.flat_map(|kind| [(kind, false), (kind, true)]) {
-        if kind == Kind::Orderly && is_corrected {
-            continue;
-        }
         let topic = Topic::new(KEYS);
         let route = if is_corrected { by_offset } else { by_key };
         topic.run(topic.builder().route_by(route), &[0], if is_corrected { 5 } else { 3 });

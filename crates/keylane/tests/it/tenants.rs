@@ -16,6 +16,7 @@ mod batches;
 mod departed;
 mod restarts;
 mod short_outage;
+mod stops;
 
 fn keys(tenant: &'static str, count: u64) -> impl Iterator<Item = String> {
     (0..count).map(move |key| format!("{tenant}/{key}"))

@@ -6,6 +6,9 @@
 //! | [`mod@choose`] | chooses a commit's contents, as a pure function |
 //! | [`stored`] | the list that the broker has, and its replacement before a replay |
 //! | [`inherited`] | the list that an epoch starts from, and the messages that it skips |
+//! | [`takeover`] | what a queue does with the list that it finds |
+//! | [`trail`] | the record of how messages were routed, which a list of keys carries |
+//! | [`verification`] | compares that record with the routing, before the epoch |
 //! | [`key_order`] | whether an inherited list fits the routing |
 //! | [`redelivery`] | the finished messages that a commit does not cover |
 //! | [`overtaken`] | the inherited ranges that a list of keys cannot replace |
@@ -28,7 +31,10 @@ mod overtaken;
 mod redelivery;
 mod sending;
 mod stored;
+mod takeover;
+mod trail;
 mod transaction;
+mod verification;
 
 pub(crate) use choose::Choice;
 pub(crate) use committer::{CommitOutcome, Committer};
@@ -36,9 +42,12 @@ pub(crate) use format::ahead::Ahead;
 pub(crate) use inherited::{Inherited, Lookup, Withdrawn};
 pub(crate) use redelivery::Redelivered;
 pub(crate) use sending::{DeferredCommit, Sending};
+pub(crate) use takeover::Takeover;
+pub(crate) use verification::{Verdict, Verification};
 
 use self::choose::{Room, choose, union};
 use self::inherited::Trust;
+use self::takeover::Findings;
 use super::condition::Condition;
 use super::context::StepContext;
 use super::tracker::Tracker;
@@ -58,6 +67,7 @@ pub(crate) struct Commits {
     committer: Committer,
     sending: Sending,
     trust: Trust,
+    findings: Findings,
     /// The number of messages finished since the last commit.
     finished: u64,
     /// Whether the last commit was split, and left outputs for the next one.
@@ -117,6 +127,7 @@ impl Commits {
             committer,
             sending: Sending::default(),
             trust,
+            findings: Findings::default(),
             finished: 0,
             is_split: false,
             keeps_inherited: false,
@@ -185,7 +196,7 @@ impl Commits {
             characters,
             key_characters: for_keys,
             split: None,
-            version: config.route_version.unwrap_or(0),
+            codes: config.routing_codes(self.queue),
             routing: self.trust.routing(config),
             tenants: config.tenant_version(self.queue),
             uncommitted_max: self.keeps_inherited.then_some(uncommitted_max),
@@ -321,11 +332,10 @@ impl Commits {
 
     /// Returns the stored list of finished messages, or an empty list if it is not trusted.
     fn stored(&self, config: &Config) -> Ahead {
-        let list = self.committer.ahead();
-        match self.void_from {
-            _ if !self.trust.accepts(&list, self.queue, config) => Ahead::default(),
-            Some(from) => list.below(from),
-            None => list,
+        match (self.trust.accept(self.committer.ahead(), self.queue, config), self.void_from) {
+            (None, _) | (_, Some(Position::ZERO)) => Ahead::default(),
+            (Some(list), Some(from)) => list.below(from),
+            (Some(list), None) => list,
         }
     }
 }
@@ -340,13 +350,6 @@ impl Commits {
         Self { committer: self.committer, sending, ..Self::new(self.queue) }
     }
 
-    /// Decodes the list of finished messages that an epoch starts from. Returns `None` if it was
-    /// written under a different routing configuration.
-    pub(crate) fn read(&self, text: &str, watermark: Watermark, config: &Config) -> Option<Ahead> {
-        let Some(list) = Ahead::decode(text, watermark) else { return Some(Ahead::default()) };
-        self.trust.accepts(&list, self.queue, config).then_some(list)
-    }
-
     /// Prepares an epoch that skips only the messages in `skipped`. Returns the salt for its key
     /// hashes.
     pub(crate) fn open_epoch(&mut self, skipped: &Ahead, config: &Config) -> u64 {
@@ -354,17 +357,6 @@ impl Commits {
         self.sending.open_epoch();
         self.keeps_inherited = skipped.by_tenant().is_some();
         self.trust.adopt_salt(skipped, config)
-    }
-
-    /// Suspends admission until a commit has replaced the stored list of finished messages.
-    pub(crate) fn withdraw(&mut self, cause: Withdrawn) {
-        self.committer.withdraw();
-        self.sending.take_deferred(); // It may repeat the list.
-        match cause {
-            Withdrawn::Rerouted => self.trust.reject_keys(),
-            Withdrawn::OutOfOrder(from) => self.void_from = Some(from),
-            Withdrawn::UnknownTenant | Withdrawn::Sought => {}
-        }
     }
 
     pub(crate) fn is_withdrawing(&self) -> bool {

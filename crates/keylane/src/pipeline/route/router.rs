@@ -100,6 +100,11 @@ impl Router {
         self.placed.push((target.outbox, target.into_tag(bit)));
     }
 
+    /// Returns the tags of the messages [placed](Self::place) since the last `collect`.
+    pub(crate) fn placed(&self) -> impl Iterator<Item = &Tag> {
+        self.placed.iter().map(|(_, tag)| tag)
+    }
+
     /// Moves messages into their outboxes. The messages must be exactly those [placed](Self::place)
     /// since the last call, in the same order. They must also share one tracker page. If `messages`
     /// is a vector's own iterator, returns that vector empty, for reuse.

@@ -27,13 +27,13 @@ impl DefaultOrder for ByLowerCase {
 }
 
 impl Topics {
-    fn with_metadata() -> Self {
+    pub(super) fn with_metadata() -> Self {
         let topics = Self::new(Script::new());
         topics.script.keep_metadata(METADATA_MAX);
         topics
     }
 
-    fn next_source(&self) -> impl Source + use<> {
+    pub(super) fn next_source(&self) -> impl Source + use<> {
         let source = self.outputs.on(self.script.restart());
         if !self.script.look(|state| state.is_assigned(q(0))) {
             self.script.assign(q(0));

@@ -1,6 +1,7 @@
 //! Commit metadata that names tenants.
 
 use std::collections::HashMap;
+use std::sync::atomic::AtomicBool;
 
 use keylane::source::Committed;
 use keylane::{Bytes, ConsumerBuilder, Effect, Rate, Rule, Subject};
@@ -186,9 +187,55 @@ fn another_function_or_none_voids_the_metadata() {
     for options in options {
         let script = topic();
         run_with_outage(&script, by_prefix(), |at| at % 2 == 0, MESSAGES / 2);
-        // An undeclared change shows only at the first message that is listed for its tenant.
-        assert!(repeats(&script, options) > MESSAGES / 4);
+        assert_eq!(repeats(&script, options), MESSAGES / 2);
     }
+}
+
+#[test]
+fn a_tenant_that_is_split_without_a_new_version_loses_no_message() {
+    // The tenant's first messages keep their name, so the listed offsets do not reveal the change.
+    for is_moved in [|key| key >= 2_000, |key| key == 3_998] as [fn(u64) -> bool; 2] {
+        let name = move |at: u64| match at % 2 {
+            0 if is_moved(at % 4_000) => "split",
+            0 => "down",
+            _ => "up",
+        };
+        let split = Tenants::by(move |it| Ok(Some(name(it.offset().get()).into()))).version(1);
+        let script = topic();
+        run_with_outage(&script, by_prefix(), |at| at % 2 == 0, MESSAGES / 2);
+        assert_eq!(repeats(&script, |it| it.tenants(split)), MESSAGES / 2);
+    }
+}
+
+#[test]
+fn a_list_that_cannot_be_verified_is_replayed() {
+    let script = topic();
+    run_with_outage(&script, by_prefix(), |at| at % 2 == 0, MESSAGES / 2);
+    let fails_once = Tenants::by(|it| match it.offset().get() {
+        1 => Err("no tenant".into()),
+        at => Ok(Some(if at.is_multiple_of(2) { "down" } else { "up" }.into())),
+    });
+    assert_eq!(repeats(&script, |it| it.tenants(fails_once.version(1))), MESSAGES / 2);
+
+    let script = topic();
+    run_with_outage(&script, by_prefix(), |at| at % 2 == 0, MESSAGES / 2);
+    script.trim(q(0), position(100));
+    assert_eq!(finish(&script, |it| it.tenants(by_prefix())).len() as u64, MESSAGES - 100);
+}
+
+#[test]
+fn a_split_is_noticed_after_further_owners_have_moved_the_commit() {
+    let script = topic();
+    run_with_outage(&script, by_prefix(), |at| at % 2 == 0, MESSAGES / 2);
+    run_with_outage(&script, by_prefix(), |at| at % 2 == 0 && at >= 30, MESSAGES / 2 + 15);
+    assert_eq!(script.committed(q(0)), Some(30));
+    let name = |at: u64| match (at % 4_000, at % 2) {
+        (3_998, _) => "split",
+        (_, 0) => "down",
+        _ => "up",
+    };
+    let split = Tenants::by(move |it| Ok(Some(name(it.offset().get()).into()))).version(1);
+    assert_eq!(finish(&script, |it| it.tenants(split)).len() as u64, MESSAGES - 30);
 }
 
 #[test]
@@ -238,9 +285,10 @@ fn a_key_whose_tenant_is_unknown_leaves_the_stored_metadata_before_it_is_replaye
     let script = topic();
     run_with_outage(&script, by_prefix(), |at| at % 2 == 0, MESSAGES / 2);
 
-    // The function fails once, for offset 1. The process crashes in that call.
-    let tenants = Tenants::by(|it| match it.offset().get() {
-        1 => Err("no tenant".into()),
+    // The function fails for offset 1, once the list is verified. The process crashes in that call.
+    let is_verified = AtomicBool::new(false);
+    let tenants = Tenants::by(move |it| match it.offset().get() {
+        1 if is_verified.swap(true, SeqCst) => Err("no tenant".into()),
         at => Ok(Some(if at.is_multiple_of(2) { "down" } else { "up" }.into())),
     });
     let (builder, at_crash) = (Consumer::builder(script.restart()), Log::default());

@@ -17,11 +17,13 @@ use self::keep::Kept;
 use super::format::ahead::Ahead;
 use super::format::by_key::{ByKey, Listed};
 use super::{Inherited, Snapshot};
+use crate::config::RoutingCodes;
 use crate::pipeline::pull::tracker::Tracker;
 use crate::pipeline::shard::Census;
 
 mod by_tenant;
 mod keep;
+mod stamp;
 #[cfg(test)]
 mod tests;
 
@@ -46,8 +48,7 @@ pub(super) struct Room {
     pub(super) key_characters: usize,
     /// The position from which no new message may be covered, if the commit is split.
     pub(super) split: Option<Position>,
-    /// The option `route_version`.
-    pub(super) version: u32,
+    pub(super) codes: RoutingCodes,
     /// Identifies the routing configuration for a list of keys. `None` if keys must not be listed.
     pub(super) routing: Option<u64>,
     /// The version of the tenant function. `None` if tenants must not be listed.
@@ -69,7 +70,7 @@ struct Encoder<'a> {
     /// The offset from which no new message may be covered.
     end: u64,
     most: usize,
-    version: u32,
+    codes: RoutingCodes,
     salt: u64,
 }
 
@@ -79,8 +80,8 @@ pub(super) fn choose(stored: &Ahead, snapshot: &Snapshot<'_>, room: Room) -> Opt
     let Snapshot { tracker, inherited, epoch, .. } = *snapshot;
     let watermark = room.split.map_or(snapshot.watermark, |at| snapshot.watermark.min(at.into()));
     let (end, most) = (room.split.map_or(u64::MAX, Position::get), room.characters);
-    let (version, salt) = (room.version, epoch.salt);
-    let encoder = Encoder { inherited, tracker, stored, watermark, end, most, version, salt };
+    let (codes, salt) = (room.codes, epoch.salt);
+    let encoder = Encoder { inherited, tracker, stored, watermark, end, most, codes, salt };
 
     let own = || choose_own(&encoder, snapshot, room);
     let Some(kept) = Kept::new(snapshot, room) else { return own() };
@@ -183,8 +184,8 @@ impl Encoder<'_> {
     /// Encodes `keys`, the ranges in `kept`, and as many of `runs` as fit.
     fn encode_keeping(&self, keys: Option<ByKey>, runs: &Ahead, kept: &Ahead) -> Option<Choice> {
         let mut all = Ahead::of(runs.runs().chain(kept.runs()));
-        (all.keys, all.version) = (keys, self.version);
-        let (text, truncated_at) = all.encode(self.watermark, self.most, kept)?;
+        all.keys = keys;
+        let (text, truncated_at) = self.write(all, kept)?;
         Some(Choice { watermark: self.watermark, text, truncated_at, is_inherited: false })
     }
 
@@ -208,7 +209,7 @@ impl Encoder<'_> {
     fn by_key(&self, census: &Census, routing: u64, carried: Option<ByKey>) -> Option<Choice> {
         let frontier =
             census.tenants.values().map(|it| it.0).fold(self.frontier(census)?, u64::min);
-        let first_left_out = self.listed(census).get(Ahead::keys_within(self.most)).copied();
+        let first_left_out = self.listed(census).get(self.entries_max(false)).copied();
         let frontier = first_left_out.map_or(frontier, |key| key.offset.min(frontier));
         let frontier = frontier.max(self.watermark.get());
         if carried.as_ref().is_some_and(|it| it.routing != routing && it.frontier > frontier) {

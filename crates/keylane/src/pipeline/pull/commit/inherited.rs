@@ -3,12 +3,14 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use keylane_source::{Message, Offset, Position, QueueId};
+use keylane_source::{Message, Offset, Position, QueueId, Watermark};
 
 use super::format::ahead::Ahead;
 use super::format::by_key::ByKey;
+use super::format::extension::Extension;
 use super::key_order::KeyOrder;
 use super::overtaken::Overtaken;
+use super::trail::Trail;
 use crate::config::{Config, FormerOrder};
 use crate::pipeline::shared::chunk::{LaneName, NO_KEY, Route, Tag, Target};
 use crate::pipeline::shared::epoch::Epoch;
@@ -26,7 +28,22 @@ pub(super) struct Trust {
 }
 
 impl Trust {
-    pub(super) fn accepts(&self, list: &Ahead, queue: QueueId, config: &Config) -> bool {
+    /// Returns the list under this consumer's codes, or `None` if it has another routing.
+    pub(super) fn accept(&self, mut list: Ahead, queue: QueueId, config: &Config) -> Option<Ahead> {
+        let codes = config.routing_codes(queue);
+        let Extension { topic_version, topic_routing, .. } = list.extension;
+        if topic_version.unwrap_or(list.version) == codes.topic_version {
+            list.version = codes.version;
+        }
+        if let (Some(keys), Some(routing)) = (&mut list.keys, codes.routing)
+            && topic_routing.or(Some(keys.routing)) == codes.topic_routing
+        {
+            keys.routing = routing;
+        }
+        self.accepts(&list, queue, config).then_some(list)
+    }
+
+    fn accepts(&self, list: &Ahead, queue: QueueId, config: &Config) -> bool {
         // Unless the user has set `route_version`, a change of `route_by` cannot be detected.
         let is_known = config.route_by.is_none() || config.route_version.is_some();
         let matches = |keys: &ByKey| {
@@ -69,6 +86,10 @@ pub(crate) struct Inherited {
     overtaken: Option<Overtaken>,
     /// The result of that search.
     overtaking_end: Position,
+    /// Present if this epoch's lists of keys depend on a user's function.
+    trail: Option<Box<Trail>>,
+    /// Whether the trail still needs messages that the list's ranges would skip unrouted.
+    traces_ranges: bool,
 }
 
 /// The result of looking up a message in an inherited list of keys.
@@ -96,7 +117,58 @@ pub(crate) enum Withdrawn {
 
 impl Inherited {
     pub(crate) fn new(list: Ahead) -> Self {
-        Self { list, skipped: 0, order: None, overtaken: None, overtaking_end: Position::ZERO }
+        Self {
+            list,
+            skipped: 0,
+            order: None,
+            overtaken: None,
+            overtaking_end: Position::ZERO,
+            trail: None,
+            traces_ranges: false,
+        }
+    }
+
+    /// Starts to record the routing, if commit metadata may list the results of a user's function.
+    pub(crate) fn begin_trail(&mut self, config: &Config) {
+        let trail = Trail::new(config);
+        if trail.is_needed(true) && Trust::default().routing(config).is_some() {
+            self.continue_trail(Some(trail));
+        }
+    }
+
+    /// Continues a trail that includes the epoch's start. Must be called before the first message.
+    pub(crate) fn continue_trail(&mut self, trail: Option<Trail>) {
+        let Some(trail) = trail else { return };
+        self.trail = Some(Box::new(trail));
+        self.traces_ranges = self.list.runs().next().is_some();
+    }
+
+    pub(crate) fn take_trail(&mut self) -> Option<Trail> {
+        self.trail.take().map(|trail| *trail)
+    }
+
+    pub(super) fn trail(&self) -> Option<&Trail> {
+        self.trail.as_deref()
+    }
+
+    /// Adds newly admitted messages to the trail, if there is one. Their `tags` end first.
+    #[inline]
+    pub(crate) fn trace<'a>(
+        &mut self,
+        messages: &[Message],
+        tags: impl Iterator<Item = &'a Tag>,
+        epoch: &Epoch,
+    ) {
+        let Some(trail) = &mut self.trail else { return };
+        for (message, tag) in messages.iter().zip(tags) {
+            trail.record(message, tag, epoch);
+        }
+    }
+
+    pub(crate) fn shorten_trail(&mut self, committed: Watermark) {
+        if let Some(trail) = &mut self.trail {
+            trail.forget_below(committed);
+        }
     }
 
     /// Starts to check the list's ranges against the routing. A list of keys needs no such check,
@@ -120,10 +192,11 @@ impl Inherited {
     /// lists it. Must be called with ascending offsets.
     #[inline]
     pub(crate) fn is_checked(&mut self, offset: Offset) -> bool {
-        let is_checking = self.order.is_some() || self.overtaken.is_some();
+        let is_checking = self.order.is_some() || self.overtaken.is_some() || self.traces_ranges;
         if is_checking && offset.get() >= self.list.end() {
             self.order = None;
             self.overtaken = None;
+            self.traces_ranges = false;
             return false;
         }
         is_checking
@@ -159,13 +232,16 @@ impl Inherited {
         config: &Config,
     ) -> Lookup {
         let tag = target.into_tag(0);
+        if let Some(trail) = &mut self.trail {
+            trail.record(message, &tag, epoch);
+        }
         if self.order.is_some() {
             return self.look_up_in_ranges(message, &tag, epoch);
         }
-        if let Some(overtaken) = &self.overtaken
-            && self.list.has(message.offset())
-        {
-            if overtaken.is_overtaken_by(message, &tag, epoch) {
+        if self.list.has(message.offset()) {
+            if let Some(overtaken) = &self.overtaken
+                && overtaken.is_overtaken_by(message, &tag, epoch)
+            {
                 self.overtaking_end = message.offset().next();
             }
             self.skipped += 1;

@@ -32,6 +32,30 @@ impl KeyOrder {
     }
 }
 
+/// The keys whose last message so far is listed, although an earlier one is not.
+#[derive(Debug, Default)]
+pub(super) struct Successors {
+    order: KeyOrder,
+    missing: HashSet<u64>,
+}
+
+impl Successors {
+    pub(super) fn record(&mut self, message: &Message, tag: &Tag, epoch: &Epoch, is_listed: bool) {
+        let Some(key) = identity(message, tag, epoch) else { return };
+        if !is_listed {
+            self.order.record_unfinished(message, tag, epoch);
+            self.missing.remove(&key);
+        } else if self.order.unfinished.contains(&key) {
+            self.missing.insert(key);
+        }
+    }
+
+    /// Returns whether every key that has an unfinished message ends on one.
+    pub(super) fn is_complete(&self) -> bool {
+        self.missing.is_empty()
+    }
+}
+
 /// Hashes a message's routing key together with its lane. The lane alone would take a new
 /// `order_by` or default order for a fault, although the old order was valid. The key alone would
 /// too, because a source can put one key's messages in different lanes.

@@ -108,6 +108,11 @@ impl Queue {
         }
         let outcome = self.commits.handle_response(commit, result, cx.now, &mut cx.numbers.random);
         self.release_lock_if_committed(cx);
+        if let (Some(committed), Some(reading)) =
+            (self.commits.committer().acknowledged(), self.reading_mut())
+        {
+            reading.inherited.shorten_trail(committed);
+        }
         if sent_at.is_some() {
             self.update_outputs(cx, |buffer| buffer.on_commit_result(error.is_none()));
         }

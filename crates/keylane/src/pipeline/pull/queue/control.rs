@@ -65,10 +65,10 @@ impl Queue {
     }
 
     pub(in crate::pipeline) fn check_seek(&self, to: SeekTo) -> Result<(), ControlError> {
-        let (State::Reading(reading), None) = (&self.state, self.revocation) else {
-            return Err(ControlError::NotAssigned);
+        let read = match (&self.state, self.revocation) {
+            (State::Reading(reading), None) => reading.backlog_end.max(reading.start),
+            _ => self.refused_at().ok_or(ControlError::NotAssigned)?.into(),
         };
-        let read = reading.backlog_end.max(reading.start);
         let end = self.ends.map_or(read, |ends| ends.latest().max(read));
         match to {
             // Reject a position past the end. The source would report it as out of range, which by
@@ -87,6 +87,9 @@ impl Queue {
         config: &Config,
         now: Instant,
     ) {
+        if let Some(to) = seek {
+            self.request_replay(to, now);
+        }
         // Without a watermark nothing is in flight, and there is no position to return to.
         if !matches!(self.state, State::Reading(_))
             || (seek.is_none() && self.watermark().is_none())
@@ -115,14 +118,12 @@ impl Queue {
         let ended = Arc::clone(&reading.epoch);
         if let Some(to) = reading.restart.as_ref().and_then(|restart| restart.seek) {
             let sought_from = reading.sought_from.take().or(Some((ended, ahead)));
-            cx.report(Event::Sought { queue: self.id, to });
-            self.seek_target = Some(to);
-            self.commits.withdraw(Withdrawn::Sought);
-            self.begin(to, None, cx);
+            self.begin_at_target(to, cx);
             let Some(reading) = self.reading_mut() else { return };
             reading.sought_from = sought_from;
             reading.inherit_outputs();
         } else if let Some(mut watermark) = watermark {
+            let trail = reading.inherited.take_trail();
             if cx.source.info().metadata_max == 0 {
                 // The source stores no commit metadata, so forget the finished messages above the
                 // watermark, as a rebalance would. After seeking back, the source would not notice
@@ -137,9 +138,18 @@ impl Queue {
                 }
             }
             self.open_epoch(SeekTo::Position(watermark.into()), ahead.clone(), cx);
-            let Some(reading) = self.reading() else { return };
+            let Some(reading) = self.reading_mut() else { return };
+            reading.inherited.continue_trail(trail);
             reading.epoch.outputs.inherit(&ended.outputs, |at| ahead.has(at));
         }
+    }
+
+    /// Begins an epoch at the target of a seek, which replaces the stored list.
+    pub(super) fn begin_at_target(&mut self, to: SeekTo, cx: &mut StepContext<'_>) {
+        cx.report(Event::Sought { queue: self.id, to });
+        self.seek_target = Some(to);
+        self.commits.withdraw(Withdrawn::Sought);
+        self.begin(to, None, cx);
     }
 
     fn unmergeable_commit(&self, config: &Config) -> Option<(Watermark, Ahead)> {

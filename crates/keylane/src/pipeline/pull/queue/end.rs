@@ -44,6 +44,7 @@ impl Queue {
         self.discard_truncated_list(cx);
         self.end = end;
         let EndOffset::At(end) = end else { return };
+        self.note_end_of_scan(end, origin, cx);
         let info = cx.source.queue_info(self.id);
         let latest = info.end.unwrap_or(end);
         let before = self.ends.filter(|ends| ends.has_fetched || origin == Origin::LookUp);
@@ -96,7 +97,9 @@ impl Queue {
         match &self.state {
             State::Gone => Ok(true),
             State::Failed(error) => Err(error.clone()),
-            State::Starting(_) | State::Closing(_) => Ok(false),
+            State::Starting(_) | State::Closing(_) => {
+                self.refusal_problem().map_or(Ok(false), |what| Err(SourceError::fatal(what)))
+            }
             State::Reading(reading) => Ok(reading.restart.is_none()
                 && reading.failure.is_none()
                 && self.ends.is_some_and(|ends| position >= ends.target)),

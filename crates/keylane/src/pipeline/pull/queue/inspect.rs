@@ -33,7 +33,7 @@ impl Queue {
         now: Instant,
         unix: Duration,
     ) -> QueueMetrics {
-        let watermark = self.watermark();
+        let watermark = self.watermark().or(self.refused_at());
         let reading = self.reading();
         let tracker = reading.and_then(|reading| reading.tracker.as_ref());
         let waiting = match &self.state {
@@ -105,7 +105,9 @@ impl Queue {
                 let refusal = starting.last_error.as_ref().filter(|_| needs_lock);
                 let is_retried = needs_lock && starting.retry_at.is_some();
                 let is_expired = starting.waits_for == WaitsFor::Lease;
-                if refusal.is_some() || is_retried || is_expired || waited >= after {
+                if let Some(what) = self.refusal_problem() {
+                    problems.push(problem(ProblemKind::Queue, what).lasting(waited));
+                } else if refusal.is_some() || is_retried || is_expired || waited >= after {
                     let cause = refusal.map(|error| format!(": {error}")).unwrap_or_default();
                     let what =
                         format!("{id}: has waited for {}{cause}", starting.waits_for.description());
@@ -223,6 +225,8 @@ impl WaitsFor {
             Self::Lease => "the group to confirm this member",
             Self::CommittedOffset => "its committed offset",
             Self::Start => "its start position",
+            Self::Verification => "the check of its commit metadata",
+            Self::Operator => "a rollback or a seek, because the routing has changed",
         }
     }
 }

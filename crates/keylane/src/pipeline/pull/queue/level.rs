@@ -9,10 +9,13 @@
 //! would be repeated. So the ceiling is lowered to the first such message. For the same reason,
 //! levelling that stops halfway only adds duplicates, so a periodic scan of the shards
 //! [decides](decide) whether it can finish in time.
+//!
+//! With tenants, fair order finishes messages far beyond a backlog, so the first ceiling is often out
+//! of reach. A stop then lowers the ceiling to what it can reach, instead of giving up.
 
 use std::time::{Duration, Instant};
 
-use self::decision::{Decision, Gaps, ScanResult, Schedule, decide};
+use self::decision::{Decision, Gaps, ScanResult, Schedule, decide, reachable_share};
 use super::{Queue, Reading, State};
 use crate::pipeline::pull::context::StepContext;
 use crate::pipeline::shard::LevelScan;
@@ -94,9 +97,17 @@ impl Queue {
             return Decision::Continue;
         }
         running.scan_at = cx.now + SCAN_INTERVAL;
-        let is_covered = self.is_covered(cx);
+        // The next release may have another routing, and would then refuse a list of finished
+        // messages whose outputs are exactly once. So a stop avoids leaving one.
+        let avoids_list = cx.is_stopping && reading.epoch.outputs.is_transactional();
+        let is_covered = !avoids_list && self.is_covered(cx);
         let outlook = self.reading_mut().and_then(|it| it.scan_shards(slot, is_covered, cx));
-        outlook.as_ref().map_or(Decision::End, decide)
+        let Some(outlook) = outlook else { return Decision::End };
+        let may_shorten = !is_revoked && cx.config.tenants.is_some();
+        match (reachable_share(&outlook), self.reading_mut()) {
+            (Some(share), Some(reading)) if may_shorten => reading.shorten_levelling(share),
+            _ => decide(&outlook),
+        }
     }
 }
 
@@ -111,6 +122,26 @@ impl Reading {
         let watermark = tracker.watermark().get();
         let finished = tracker.finished_runs(watermark, usize::MAX, 0).pop().map(|run| run.end);
         self.epoch.lower_ceiling(started.chain(finished).fold(watermark, u64::max));
+    }
+
+    /// Lowers the ceiling to this `share` of its distance from the watermark. Levelling continues
+    /// if a finished message lies below the new ceiling, because that one is then not repeated.
+    fn shorten_levelling(&mut self, share: f64) -> Decision {
+        let Self { levelling: Levelling::Running(running), tracker: Some(tracker), epoch, .. } =
+            self
+        else {
+            return Decision::End;
+        };
+        let watermark = tracker.watermark().get();
+        let distance = epoch.ceiling().map_or(0, |ceiling| ceiling.saturating_sub(watermark));
+        #[expect(clippy::cast_possible_truncation, reason = "the share is below 1")]
+        let ceiling = watermark + (distance as f64 * share) as u64;
+        epoch.lower_ceiling(ceiling);
+        running.baseline = None;
+        match tracker.finished_runs(watermark, 1, 0).first() {
+            Some(first) if first.start <= ceiling => Decision::Continue,
+            _ => Decision::End,
+        }
     }
 
     /// Lowers the ceiling to the first message that cannot finish, and describes the unfinished

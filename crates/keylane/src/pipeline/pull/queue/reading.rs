@@ -113,13 +113,15 @@ impl Reading {
         self.accounted.0
     }
 
-    /// Checks the inherited list against the routing, unless the evidence would be unreliable.
+    /// Checks the inherited list against the routing, unless the evidence would be unreliable, and
+    /// prepares the next owner's check.
     pub(super) fn check_inherited_order(&mut self, cx: &StepContext<'_>) {
+        self.inherited.begin_trail(cx.config);
         if !cx.order.finishes_keys_in_order() {
             return;
         }
-        // A replay stores transactional outputs twice. Without `route_by`, that is too high a price
-        // for a change of mode, under whose old rules the order was valid.
+        // With transactional outputs, a contradiction stops the queue. Without `route_by`, that is
+        // too high a price for a change of mode, under whose old rules the order was valid.
         if cx.config.route_by.is_none() && self.epoch.outputs.is_transactional() {
             self.inherited.find_overtaking();
         } else {

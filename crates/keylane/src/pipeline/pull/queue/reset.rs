@@ -11,10 +11,15 @@ use keylane_source::{Offset, Position, QueueId, ResetCause, SeekTo, SourceError}
 use super::{EpochProgress, Queue, State, WaitsFor};
 use crate::config::OutOfRange;
 use crate::observer::Event;
+use crate::pipeline::pull::commit::Verdict;
 use crate::pipeline::pull::context::StepContext;
 
 impl Queue {
     pub(super) fn reset(&mut self, cause: ResetCause, cx: &mut StepContext<'_>) {
+        self.end_scan(Verdict::Unknown, cx);
+        if self.refused_at().is_some() {
+            self.look_up(cx); // The refused list may be gone.
+        }
         self.drop_suspended();
         self.begin_closing(cx);
         let Some(reading) = self.reading() else { return };

@@ -4,12 +4,18 @@ use std::time::{Duration, Instant};
 
 use keylane_source::{Fetch, SeekTo, SourceError, Watermark};
 
+use self::refusal::Refusal;
+use self::scan::Scan;
 use super::carry::Suspended;
 use super::{Queue, State};
 use crate::observer::Event;
-use crate::pipeline::pull::commit::Ahead;
+use crate::pipeline::pull::commit::{Ahead, Takeover};
 use crate::pipeline::pull::condition::Condition;
 use crate::pipeline::pull::context::StepContext;
+use crate::pipeline::pull::crashes::mark::split;
+
+mod refusal;
+mod scan;
 
 /// The state of an assigned queue that needs a response from the broker before it can be consumed.
 #[derive(Debug)]
@@ -23,6 +29,10 @@ pub(crate) struct Starting {
     pub(super) condition: Condition,
     /// The epoch that an expired lease has suspended. Only set while the queue waits for its lease.
     pub(super) suspended: Option<Box<Suspended>>,
+    /// Only set while the queue waits for [`WaitsFor::Verification`].
+    scan: Option<Box<Scan>>,
+    /// Only set while the queue waits for [`WaitsFor::Operator`].
+    refusal: Option<Refusal>,
 }
 
 /// The response that a starting queue is waiting for.
@@ -34,6 +44,10 @@ pub(super) enum WaitsFor {
     CommittedOffset,
     /// The group's start position, which the source resolves because no offset is committed.
     Start,
+    /// The messages from which it [verifies](scan) the stored list.
+    Verification,
+    /// A seek, because it has [refused](refusal) the stored list.
+    Operator,
 }
 
 impl Queue {
@@ -49,6 +63,8 @@ impl Queue {
             last_error: None,
             condition,
             suspended: None,
+            scan: None,
+            refusal: None,
         });
     }
 
@@ -57,29 +73,63 @@ impl Queue {
         let State::Starting(starting) = &self.state else { return };
         match starting.waits_for {
             WaitsFor::Lease => self.restart_if_leased(cx),
+            WaitsFor::Verification => self.continue_scan(cx),
+            WaitsFor::Operator => self.seek_past_refusal(cx),
             _ if self.commits.committer().is_storing_outputs() => self.look_up(cx),
             _ => cx.source.look_up_committed(self.id),
         }
     }
 
     pub(super) fn dispatch_fetch(&mut self, fetch: Fetch, cx: &mut StepContext<'_>) {
-        self.handle_fetch(fetch, cx);
+        match self.scan_mut() {
+            Some(_) => self.scan_fetch(fetch, cx),
+            None => self.handle_fetch(fetch, cx),
+        }
     }
 
-    /// Starts an epoch from the commit that a lookup has returned.
+    /// Starts an epoch from the commit that a lookup has returned, unless its list must be verified
+    /// or is refused.
     pub(super) fn take_over(
         &mut self,
         watermark: Watermark,
         metadata: String,
         cx: &mut StepContext<'_>,
     ) {
-        // Split off the crash mark, which leaves the list of finished messages.
-        let list = self.inherit_mark(&metadata, cx);
-        let ahead = self.commits.read(&list, watermark, cx.config).unwrap_or_else(|| {
-            cx.report(Event::RoutingChanged { queue: self.id });
-            Ahead::default()
-        });
+        let is_exactly_once = cx.source.transactions().is_some();
+        // The crash mark is no part of the list of finished messages.
+        let (list, _) = split(&metadata);
+        let (ahead, trail) = match self.commits.take_over(
+            list,
+            watermark,
+            is_exactly_once,
+            cx.config,
+        ) {
+            Takeover::Skip(ahead, trail) => (ahead, trail),
+            Takeover::Verify(verification) => return self.begin_scan(verification, cx),
+            Takeover::Refuse => {
+                self.commits.begin_from(Some(watermark), metadata);
+                return self.refuse(watermark, cx);
+            }
+            Takeover::Rerouted => {
+                cx.report(Event::RoutingChanged { queue: self.id });
+                (Ahead::default(), None)
+            }
+            Takeover::Unverifiable => {
+                log::warn!(
+                    target: "keylane",
+                    "{}: its commit metadata cannot be checked against the routing, because messages \
+                     were deleted or a function has failed; everything from {watermark} on is \
+                     redelivered",
+                    self.id
+                );
+                (Ahead::default(), None)
+            }
+        };
+        self.inherit_mark(&metadata, cx);
         self.commits.begin_from(Some(watermark), metadata);
         self.open_epoch(SeekTo::Position(watermark.into()), ahead, cx);
+        if let Some(reading) = self.reading_mut() {
+            reading.inherited.continue_trail(trail);
+        }
     }
 }

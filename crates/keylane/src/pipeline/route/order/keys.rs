@@ -63,7 +63,7 @@ enum Hash {
 }
 
 impl Keys {
-    pub(super) fn new(config: &Config, has_orderly_listener: bool) -> Self {
+    pub(super) fn new(config: &Config) -> Self {
         let hash =
             config.hasher.clone().map_or_else(|| Hash::Random(RandomState::new()), Hash::Given);
         let shards = config.shards as u64;
@@ -81,7 +81,7 @@ impl Keys {
             order_by,
             default_order: config.default_order.clone(),
             no_key_is_explicit: config.no_key_is_explicit,
-            finishes_in_order: !has_orderly_listener && config.newest_per_key.is_none(),
+            finishes_in_order: config.newest_per_key.is_none(),
             queue: None,
             is_plain,
             tenants,

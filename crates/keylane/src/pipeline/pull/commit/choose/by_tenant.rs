@@ -9,7 +9,7 @@ use crate::pipeline::shared::tenant::stable_hash;
 impl Encoder<'_> {
     pub(super) fn by_tenant(&self, census: &Census, routing: u64, version: u64) -> Option<Choice> {
         // Reserve one entry, which is enough room for the version of the tenant function.
-        let (room, salt) = (Ahead::keys_within(self.most).checked_sub(1)?, self.salt);
+        let (room, salt) = (self.entries_max(true).checked_sub(1)?, self.salt);
         let backlog = |(&hash, &(offset, is_exact))| (hash, Listed { offset, hash, is_exact });
         let mut tenants: BTreeMap<_, _> = census.tenants.iter().map(backlog).collect();
         let (mut listed, mut by_tenant) = (Vec::new(), BTreeMap::<u64, Vec<Listed>>::new());
@@ -48,8 +48,8 @@ impl Encoder<'_> {
     pub(super) fn encode_alone(&self, keys: ByKey) -> Option<Choice> {
         let truncated_at = Some(keys.frontier.max(self.watermark.get()));
         let mut all = Ahead::default();
-        (all.keys, all.version) = (Some(keys), self.version);
-        let (text, _) = all.encode(self.watermark, self.most, &Ahead::default())?;
+        all.keys = Some(keys);
+        let (text, _) = self.write(all, &Ahead::default())?;
         Some(Choice { watermark: self.watermark, text, truncated_at, is_inherited: false })
     }
 }

@@ -14,7 +14,7 @@
 //! of length zero stores the routing version in its distance field; releases that predate routing
 //! versions ignore it. Earlier runs of length zero carry a note (`note.rs`). A [key](ByKey) is
 //! encoded as twice its distance from the previous key, plus one if its offset is exact, followed
-//! by its hash.
+//! by its hash. [Further fields](super::extension) are hidden in runs and keys.
 //!
 //! Metadata that is foreign, damaged or written for another watermark is ignored, so its messages
 //! are redelivered.
@@ -26,6 +26,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use keylane_source::{Offset, Position, Watermark};
 
 use super::by_key::{ByKey, Listed};
+use super::extension::Extension;
 
 /// The prefixes that identify the three formats.
 const PREFIX: &str = "keylane1:";
@@ -45,6 +46,7 @@ pub(crate) struct Ahead {
     pub(crate) keys: Option<ByKey>,
     /// The option `route_version`.
     pub(crate) version: u32,
+    pub(crate) extension: Extension,
 }
 
 impl Ahead {
@@ -70,7 +72,8 @@ impl Ahead {
 
     /// Returns a copy whose ranges of finished offsets are replaced by `runs`.
     pub(crate) fn with_runs(&self, runs: impl IntoIterator<Item = Range<u64>>) -> Self {
-        Self { keys: self.keys.clone(), version: self.version, ..Self::of(runs) }
+        let Self { version, extension, .. } = *self;
+        Self { keys: self.keys.clone(), version, extension, ..Self::of(runs) }
     }
 
     /// Returns the ranges of finished offsets, clipped to start at or after the `from` offset.
@@ -177,7 +180,9 @@ impl Ahead {
         write_number(&mut bytes, end);
         let empty = bytes.len();
         let keys = self.keys.as_ref().filter(|keys| keys.frontier > end);
-        keys.iter().for_each(|keys| write_keys(&mut bytes, keys, end));
+        if let Some(keys) = keys {
+            write_keys(&mut bytes, keys, &self.extension.words(end), end);
+        }
         // A range of finished offsets can begin at the watermark if its messages have not been
         // fetched again yet.
         for run in self.runs.iter().filter(|run| run.end > watermark.get()) {
@@ -189,9 +194,11 @@ impl Ahead {
         if bytes.len() == empty {
             return String::new();
         }
-        if self.version > 0 {
-            write_number(&mut bytes, self.version.into());
-            write_number(&mut bytes, 0);
+        if self.version > 0 || self.extension.topic_version.is_some() {
+            for distance in self.extension.runs().chain([self.version.into()]) {
+                write_number(&mut bytes, distance);
+                write_number(&mut bytes, 0);
+            }
         }
         let prefix = |keys: &ByKey| keys.tenants.map_or(PREFIX_BY_KEY, |_| PREFIX_BY_TENANT);
         seal(keys.map_or(PREFIX, prefix), bytes)
@@ -202,16 +209,21 @@ impl Ahead {
     pub(crate) fn decode(text: &str, watermark: Watermark) -> Option<Self> {
         let (prefix, bytes) = unseal(text)?;
         let mut rest = &bytes[CRC..];
-        let (mut end, keys) = read_head(prefix, &mut rest).filter(|it| it.0 == watermark.get())?;
+        let head = read_head(prefix, &mut rest).filter(|head| head.watermark == watermark.get())?;
+        let Head { watermark: mut end, keys, words } = head;
+        let mut empty = Vec::new();
         let (mut runs, mut version) = (Vec::new(), 0);
         while !rest.is_empty() {
             let (distance, length) = (read_number(&mut rest)?, read_number(&mut rest)?);
             version = if length == 0 { u32::try_from(distance).ok()? } else { 0 };
+            empty.extend((length == 0).then_some(distance));
             let start = end.checked_add(distance)?;
             end = start.checked_add(length)?;
             runs.push(start..end);
         }
-        Some(Self { keys, version, ..Self::of(runs) })
+        empty.pop(); // The last one holds the version.
+        let extension = Extension::read(&empty, &words, watermark.get())?;
+        Some(Self { keys, version, extension, ..Self::of(runs) })
     }
 }
 
@@ -235,24 +247,36 @@ pub(super) fn unseal(text: &str) -> Option<(&'static str, Vec<u8>)> {
     (*crc == crc32fast::hash(rest).to_le_bytes()).then_some((prefix, bytes))
 }
 
-/// Reads the fields before the runs: the watermark and the keys.
-pub(super) fn read_head(prefix: &str, bytes: &mut &[u8]) -> Option<(u64, Option<ByKey>)> {
-    let watermark = read_number(bytes)?;
-    if prefix == PREFIX {
-        return Some((watermark, None));
-    }
-    let tenants = if prefix == PREFIX_BY_TENANT { Some(read_number(bytes)?) } else { None };
-    let mut keys = read_keys(bytes, watermark)?;
-    keys.tenants = tenants;
-    Some((watermark, Some(keys)))
+/// The fields before the runs.
+pub(super) struct Head {
+    watermark: u64,
+    keys: Option<ByKey>,
+    /// The hashes of the entries that hold an [`Extension`].
+    words: Vec<u64>,
 }
 
-fn write_keys(bytes: &mut Vec<u8>, keys: &ByKey, watermark: u64) {
+pub(super) fn read_head(prefix: &str, bytes: &mut &[u8]) -> Option<Head> {
+    let watermark = read_number(bytes)?;
+    if prefix == PREFIX {
+        return Some(Head { watermark, keys: None, words: Vec::new() });
+    }
+    let tenants = if prefix == PREFIX_BY_TENANT { Some(read_number(bytes)?) } else { None };
+    let (mut keys, words) = read_keys(bytes, watermark)?;
+    keys.tenants = tenants;
+    Some(Head { watermark, keys: Some(keys), words })
+}
+
+fn write_keys(bytes: &mut Vec<u8>, keys: &ByKey, words: &[u64], watermark: u64) {
     let mut listed = keys.listed();
     for key in listed.iter_mut().filter(|key| key.offset < watermark) {
         (key.offset, key.is_exact) = (watermark, false);
     }
     listed.sort_unstable();
+    listed.extend(words.iter().map(|&hash| Listed {
+        offset: keys.frontier,
+        hash,
+        is_exact: false,
+    }));
     keys.tenants.into_iter().for_each(|version| write_number(bytes, version));
     write_number(bytes, keys.routing);
     bytes.extend(keys.salt.to_le_bytes());
@@ -266,7 +290,7 @@ fn write_keys(bytes: &mut Vec<u8>, keys: &ByKey, watermark: u64) {
     }
 }
 
-fn read_keys(bytes: &mut &[u8], watermark: u64) -> Option<ByKey> {
+fn read_keys(bytes: &mut &[u8], watermark: u64) -> Option<(ByKey, Vec<u64>)> {
     let keys = ByKey::new(read_number(bytes)?, read_word(bytes)?);
     let distance = read_number(bytes).filter(|distance| *distance > 0)?;
     let frontier = Position::new(watermark.checked_add(distance)?)?.get();
@@ -276,7 +300,9 @@ fn read_keys(bytes: &mut &[u8], watermark: u64) -> Option<ByKey> {
         offset = offset.checked_add(number >> 1)?;
         listed.push(Listed { offset, hash: read_word(bytes)?, is_exact: number & 1 == 1 });
     }
-    Some(keys.with(frontier, listed))
+    let words = listed.iter().filter(|entry| entry.offset == frontier).map(|entry| entry.hash);
+    let words = words.collect();
+    Some((keys.with(frontier, listed), words))
 }
 
 fn read_word(bytes: &mut &[u8]) -> Option<u64> {

@@ -6,9 +6,10 @@
 //!
 //! The note is stored in runs of length zero. The distance of each holds up to four characters of
 //! seven bits, the first one in the lowest bits. The final run carries the routing version instead,
-//! which may then be zero.
+//! which may then be zero. Runs without characters belong to an [extension](super::extension).
 
 use super::ahead::{CRC, read_head, read_number, seal, unseal, write_number};
+use super::extension::is_version_run;
 
 const CHARACTERS_PER_RUN: usize = 4;
 
@@ -22,6 +23,8 @@ pub(crate) const fn room_for(length: usize) -> usize {
 struct Parts {
     prefix: &'static str,
     bytes: Vec<u8>,
+    /// The distances of the runs that hold the topic's version.
+    extension: Vec<u64>,
     note: String,
     version: u64,
 }
@@ -41,19 +44,21 @@ impl Parts {
         }
         bytes.truncate(bytes.len() - after_runs);
         let version = empty.pop().unwrap_or(0);
+        let extension = empty.extract_if(.., |distance| is_version_run(*distance)).collect();
         let characters = empty.into_iter().flat_map(|distance| {
             (0..CHARACTERS_PER_RUN).map(move |nth| (distance >> (7 * nth)).to_le_bytes()[0] & 0x7F)
         });
         let note = characters.filter(|it| *it != 0).map(char::from).collect();
-        Some(Self { prefix, bytes, note, version })
+        Some(Self { prefix, bytes, extension, note, version })
     }
 
     fn with_note(mut self, note: &str) -> String {
         let distances = note.as_bytes().chunks(CHARACTERS_PER_RUN).map(|characters| {
             characters.iter().rev().fold(0, |distance, it| distance << 7 | u64::from(*it))
         });
-        let version = Some(self.version).filter(|version| *version > 0 || !note.is_empty());
-        for distance in distances.chain(version) {
+        let has_version = self.version > 0 || !note.is_empty() || !self.extension.is_empty();
+        let version = has_version.then_some(self.version);
+        for distance in self.extension.into_iter().chain(distances).chain(version) {
             write_number(&mut self.bytes, distance);
             write_number(&mut self.bytes, 0);
         }

@@ -96,9 +96,25 @@ pub(super) enum Decision {
 
 /// Continues levelling only while it prevents redeliveries and is expected to finish in time.
 pub(super) fn decide(outlook: &ScanResult) -> Decision {
+    match time_needed(outlook) {
+        Some(needed) if needed < outlook.time_left => Decision::Continue,
+        _ => Decision::End,
+    }
+}
+
+/// Returns the share of the gaps that can still finish, if only a lack of time would end levelling.
+pub(super) fn reachable_share(outlook: &ScanResult) -> Option<f64> {
+    let needed = time_needed(outlook)?;
+    let is_late = needed >= outlook.time_left && !outlook.time_left.is_zero();
+    // Leave a margin, or the next scan would lower the ceiling again.
+    is_late.then(|| 0.75 * outlook.time_left.div_duration_f64(needed))
+}
+
+/// Estimates the time to finish the gaps. Returns `None` if that would prevent no redelivery.
+fn time_needed(outlook: &ScanResult) -> Option<Duration> {
     let ScanResult { gaps, earlier: (earlier, age), .. } = *outlook;
     if outlook.is_covered || outlook.is_all_running || gaps.all == 0 {
-        return Decision::End;
+        return None;
     }
     // The listener's speed ignores rate limits, tickets and other queues, so also use the observed
     // rate.
@@ -113,7 +129,7 @@ pub(super) fn decide(outlook: &ScanResult) -> Decision {
         // miss its deadline.
         needed = needed.max(observed / 2);
     }
-    if needed < outlook.time_left { Decision::Continue } else { Decision::End }
+    Some(needed)
 }
 
 /// Estimates the time until a count reaches zero at its rate so far. Returns zero if the sample is
