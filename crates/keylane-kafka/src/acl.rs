@@ -77,6 +77,11 @@ pub(crate) fn to_describe_topic_configs(code: Code, topic: &str) -> String {
     }
 }
 
+/// Returns the ACL hint for reading a group's offsets from outside the group.
+pub(crate) fn to_describe_group(group: &str) -> String {
+    needs("Describe", "group", group)
+}
+
 /// Whether the error's text contains an ACL hint.
 pub(crate) fn is_named_by(error: &SourceError) -> bool {
     error.to_string().contains(NEEDS)

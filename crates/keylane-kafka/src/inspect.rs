@@ -203,7 +203,7 @@ pub fn foreign_assignor(member: &KafkaSourceBuilder, timeout: Duration) -> Optio
     }
     let properties = options.properties.for_client(&options.servers).ok()?;
     let list =
-        groups::describe(member.client_config(), &properties, &options.group, timeout).ok()?;
+        groups::describe(member.client_config(), &properties, &*options.group, timeout).ok()?;
     let live = list.groups().iter().find(|group| !group.members().is_empty())?;
     let theirs = Some(live.protocol().to_owned()).filter(|name| !name.is_empty())?;
     let own = properties.get("partition.assignment.strategy").unwrap_or("range,roundrobin");
@@ -217,7 +217,7 @@ pub(crate) fn members(
 ) -> Result<Vec<String>, SourceError> {
     let options = member.options().map_err(failed)?;
     let properties = options.properties.for_client(&options.servers).map_err(failed)?;
-    let list = groups::describe(member.client_config(), &properties, &options.group, timeout);
+    let list = groups::describe(member.client_config(), &properties, &*options.group, timeout);
     let list = list.map_err(failed)?;
     let Some(group) = list.groups().first() else { return Ok(Vec::new()) };
     // The broker lists a group of the new protocol, but this request describes it as absent.
@@ -225,6 +225,17 @@ pub(crate) fn members(
         return Err(failed("the members of a group with group.protocol=consumer cannot be listed"));
     }
     Ok(group.members().iter().map(|member| member.client_id().to_owned()).collect())
+}
+
+/// Lists the groups that the member's login may describe.
+pub(crate) fn all_groups(
+    member: &KafkaSourceBuilder,
+    timeout: Duration,
+) -> Result<rdkafka::groups::GroupList, SourceError> {
+    let options = member.options().map_err(failed)?;
+    let properties = options.properties.for_client(&options.servers).map_err(failed)?;
+    let list = groups::describe(member.client_config(), &properties, None, timeout);
+    list.map_err(|error| failed(format_args!("list the groups: {error}")))
 }
 
 impl fmt::Debug for Inspector {

@@ -2,6 +2,7 @@
 
 mod offsets;
 mod publish;
+mod readers;
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
@@ -188,6 +189,11 @@ impl TopicClient for KafkaTopics {
     fn members(&mut self, group: &str, queue: QueueId) -> Result<Vec<String>, SourceError> {
         let builder = KafkaSource::builder(&self.servers, group).properties(&self.properties);
         crate::inspect::members(&builder.assign([(queue.topic(), queue.index())]), LOOKUP_TIMEOUT)
+    }
+
+    fn reading_groups(&mut self, topic: &str) -> Result<Vec<String>, SourceError> {
+        let partitions = 0..self.partition_count(topic)?;
+        self.readers(&Vec::from_iter(partitions.map(|index| QueueId::new(topic, index))))
     }
 
     fn topic_setting(&mut self, topic: &str, name: &str) -> Result<Option<String>, SourceError> {

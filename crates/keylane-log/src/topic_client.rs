@@ -39,6 +39,11 @@ impl TopicClient for Log {
         }
         Ok(offsets)
     }
+
+    fn reading_groups(&mut self, topic: &str) -> Result<Vec<String>, SourceError> {
+        let groups = self.groups(topic).map_err(source_error)?;
+        Ok(groups.into_iter().map(|info| info.group).collect())
+    }
 }
 
 fn read(log: &Log, queue: QueueId, mut position: u64) -> Result<Fetch, Error> {

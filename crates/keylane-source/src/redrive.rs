@@ -22,6 +22,7 @@
 
 mod letter;
 mod query;
+mod readers;
 #[cfg(test)]
 mod tests;
 
@@ -67,10 +68,29 @@ impl Redrive {
     /// Prepares to send the dead letters, in this order, to the topic `to` or else to their
     /// origins. Fetches payloads that the sink left out. Writes nothing.
     ///
+    /// Every group that reads a destination would receive the messages, and a group that has
+    /// already applied them would end on old states. So a destination may have only one group.
+    ///
+    /// # Errors
+    ///
+    /// Another group reads a destination, or the client cannot list the groups of a topic on which
+    /// the messages have failed. Otherwise as [`plan_for_all_groups`](Self::plan_for_all_groups).
+    pub fn plan(
+        client: &mut dyn TopicClient,
+        letters: Vec<Letter>,
+        to: Option<&str>,
+    ) -> Result<Self, SourceError> {
+        let plan = Self::plan_for_all_groups(client, letters, to)?;
+        readers::check(&plan, client)?;
+        Ok(plan)
+    }
+
+    /// Like [`plan`](Self::plan), whichever groups read the destinations.
+    ///
     /// # Errors
     ///
     /// A destination does not exist or is the dead-letter topic itself, or a request fails.
-    pub fn plan(
+    pub fn plan_for_all_groups(
         client: &mut dyn TopicClient,
         letters: Vec<Letter>,
         to: Option<&str>,

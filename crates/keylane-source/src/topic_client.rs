@@ -118,6 +118,15 @@ pub trait TopicClient {
         Err(unsupported("list a group's members"))
     }
 
+    /// Returns the consumer groups that subscribe to the topic or have offsets in it, in any order.
+    ///
+    /// # Errors
+    ///
+    /// As [`committed`](Self::committed). It also fails if the list could be incomplete.
+    fn reading_groups(&mut self, _topic: &str) -> Result<Vec<String>, SourceError> {
+        Err(unsupported("list the groups of a topic"))
+    }
+
     /// Returns one of the topic's settings, such as Kafka's `cleanup.policy`. The default returns
     /// `None`, which means that the broker has no such settings.
     ///

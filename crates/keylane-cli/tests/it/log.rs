@@ -140,6 +140,25 @@ fn a_redrive_from_another_folder_sends_nothing_unless_asked_to() {
 }
 
 #[test]
+fn a_redrive_that_would_reach_another_group_needs_a_topic_or_a_flag() {
+    let shell = Shell::new();
+    store_one_letter(&shell, order());
+    let join = |group| drop(open(&shell).source("orders", group).unwrap());
+    join("billing");
+    assert_eq!(shell.json(&format!("{REDRIVE} --dry-run"))[0]["sent"], 1);
+    join("shipping");
+    for part in ["\"shipping\"", "--to", "--all-groups"] {
+        shell.fails(REDRIVE, 3, part);
+    }
+    shell.fails(&format!("{REDRIVE} --to orders --dry-run"), 3, "\"shipping\"");
+    assert_eq!(read_all(&mut open(&shell), "orders").len(), 0);
+    open(&shell).ensure_topic("billing-again", 1).unwrap();
+    assert_eq!(shell.json(&format!("{REDRIVE} --to billing-again"))[0]["sent"], 1);
+    assert_eq!(shell.json(&format!("{REDRIVE} --again --all-groups"))[0]["sent"], 1);
+    assert_eq!(read_all(&mut open(&shell), "orders").len(), 1);
+}
+
+#[test]
 fn without_a_shared_journal_a_first_redrive_must_name_its_own() {
     let shell = Shell::new();
     store_one_letter(&shell, order());

@@ -51,7 +51,7 @@ with Rig() as rig:
     bank, audit = Group(rig, "bank", topic, ACCOUNTS), Group(rig, "audit", topic, ACCOUNTS - 1)
     audit.expect("an unknown account", 10, ACCOUNTS - 1)
     audit.db.execute(f"INSERT INTO accounts VALUES ({ACCOUNTS}, 0)")
-    rig.keylane(f"dead-letters redrive --kafka {KAFKA} --topic {audit.letters}")
+    rig.keylane(f"dead-letters redrive --kafka {KAFKA} --topic {audit.letters} --all-groups")
     audit.expect("a redrive", 10)
     bank.expect("another group's redrive", 10)
     assert bank.requests() >= 110

@@ -294,6 +294,10 @@ fn a_redrive_needs_read_on_the_letters_and_write_on_their_origin() {
         user.allow(Write, Topic, &user.topic);
         let mut topics = topics();
         let letters = read_letters(&mut topics, &user.sink).unwrap();
+        let error = Redrive::plan(&mut topics, letters.clone(), None).unwrap_err();
+        assert!(error.is_fatal() && error.to_string().contains("--all-groups"), "{error}");
+        assert_needs(error, needs("Describe", "group", "*"));
+        user.allow(Describe, Group, "*");
         Redrive::plan(&mut topics, letters, None).unwrap().send(&mut topics, |_| Ok(())).unwrap();
         let reader =
             KafkaSource::builder(&user.broker.servers, "reader").assign([(&user.topic, 1)]);

@@ -1,13 +1,13 @@
 //! Reading and writing a topic without a group.
 
 use keylane_harness::workload::Prng;
-use keylane_kafka::{ClientProperties, KafkaTopics};
+use keylane_kafka::{ClientProperties, KafkaSource, KafkaTopics};
 use keylane_source::redrive::{Letter, Redrive};
-use keylane_source::{Message, Offset, TopicClient, read_range};
+use keylane_source::{DeadLetter, Message, Offset, TopicClient, Watermark, read_range};
 use rdkafka::types::{RDKafkaApiKey, RDKafkaRespErr};
 
 use crate::cluster::Cluster;
-use crate::member::{position, queue};
+use crate::member::{Member, position, queue};
 use crate::observed::warnings;
 use crate::real_broker::Broker;
 
@@ -92,4 +92,27 @@ fn a_message_that_never_fits_holds_back_only_its_key() {
     let error = result.unwrap_err();
     assert!(error.contains("key \"big\"") && error.contains("too large"), "{error}");
     assert_eq!((confirmed, sizes), (20, vec![1; 20]));
+}
+
+#[test]
+fn a_redrive_is_refused_once_a_second_group_subscribes_or_has_offsets() {
+    let Some(broker) = Broker::with_topic("readers", 2, &[]) else { return };
+    let mut topics = KafkaTopics::new(&broker.servers, &ClientProperties::default()).unwrap();
+    let [billing, shipping, audit] =
+        ["billing", "shipping", "audit"].map(|name| format!("{}-{name}", broker.topic));
+    let start = [(broker.queue(1), Watermark::new(0).unwrap())];
+    crate::engine::until("billing has an offset", || {
+        topics.commit(&billing, &start).map_err(|error| error.to_string())
+    });
+    let headers = [(DeadLetter::ORIGIN_TOPIC, Some(broker.topic.clone()))].into_iter().collect();
+    let letters = vec![Letter::new(Message::new(queue(0), Offset::ZERO).with_headers(headers))];
+    Redrive::plan(&mut topics, letters.clone(), None).unwrap();
+
+    topics.commit(&audit, &start).unwrap();
+    let _member = Member::joined(
+        KafkaSource::builder(&broker.servers, &shipping).subscribe([&broker.topic]),
+        2,
+    );
+    let error = Redrive::plan(&mut topics, letters, None).unwrap_err().to_string();
+    assert!(error.contains(&format!("({audit:?}, {billing:?}, {shipping:?})")), "{error}");
 }

@@ -8,6 +8,9 @@ struct Broker {
     stored: HashMap<QueueId, Vec<Message>>,
     published: Vec<Message>,
     capacity: Option<usize>,
+    /// The groups of every topic.
+    groups: Vec<&'static str>,
+    listing_error: Option<SourceError>,
 }
 
 impl TopicClient for Broker {
@@ -22,6 +25,11 @@ impl TopicClient for Broker {
         let message = self.stored[&queue][usize::try_from(from.get()).unwrap()].clone();
         let position = message.offset().next();
         Ok(Fetch { queue, messages: vec![message], position, end: EndOffset::Unknown })
+    }
+
+    fn reading_groups(&mut self, _: &str) -> Result<Vec<String>, SourceError> {
+        let groups = self.groups.iter().map(|group| (*group).to_owned()).collect();
+        self.listing_error.clone().map_or(Ok(groups), Err)
     }
 
     fn publish(&mut self, _: &str, messages: &[Message]) -> Result<(), SourceError> {
@@ -220,4 +228,48 @@ fn a_letter_that_cannot_be_sent_holds_back_its_routing_key() {
     let refused = plan.send_accepted(&mut broker, |_| Ok(())).unwrap();
     let refused: Vec<_> = refused.into_iter().map(|(letter, _)| letter).collect();
     assert_eq!(payloads(&refused), ["huge", "later"]);
+}
+
+/// Plans the redrive of a message of `orders` from this dead-letter topic.
+fn plan_from(broker: &mut Broker, dead: &str, to: Option<&str>) -> Result<(), SourceError> {
+    let headers = [(DeadLetter::ORIGIN_TOPIC, Some("orders"))].into_iter().collect();
+    let letters =
+        vec![Letter::new(Message::new(QueueId::new(dead, 0), Offset::ZERO).with_headers(headers))];
+    assert_eq!(
+        Redrive::plan_for_all_groups(broker, letters.clone(), to).unwrap().letters().len(),
+        1
+    );
+    Redrive::plan(broker, letters, to).map(drop)
+}
+
+#[test]
+fn a_destination_may_have_only_the_group_whose_messages_failed() {
+    for (groups, dead, to, named) in [
+        (&[][..], "dead", None, None),
+        (&["billing", "billing"], "dead", None, None),
+        (&["shipping", "billing"], "dead", None, Some(r#"("billing", "shipping")"#)),
+        (&["shipping", "billing"], "dead", Some("other"), Some(r#"("billing", "shipping")"#)),
+        (&["billing"], "%DLQ%billing", None, None),
+        (&["shipping", "billing"], "%DLQ%billing", None, Some(r#"("shipping")"#)),
+        (&["shipping"], "%DLQ%billing", Some("orders"), Some(r#"("shipping")"#)),
+        (&["repair"], "%DLQ%billing", Some("other"), None),
+    ] {
+        let mut broker = Broker { groups: groups.into(), ..Broker::default() };
+        let error = plan_from(&mut broker, dead, to).err().map(|error| error.to_string());
+        assert_eq!(error.is_some(), named.is_some(), "{groups:?} {dead} {to:?}: {error:?}");
+        if let Some((error, named)) = error.zip(named) {
+            assert!([named, "--to", "--all-groups"].iter().all(|it| error.contains(it)), "{error}");
+        }
+    }
+}
+
+#[test]
+fn a_login_that_may_not_list_groups_can_redrive_only_to_another_topic() {
+    let mut broker =
+        Broker { listing_error: Some(SourceError::fatal("denied")), ..Broker::default() };
+    let error = plan_from(&mut broker, "dead", None).unwrap_err();
+    assert!(error.is_fatal() && error.to_string().contains("denied. Use --to"), "{error}");
+    plan_from(&mut broker, "dead", Some("other")).unwrap();
+    broker.listing_error = Some(SourceError::retryable("timeout"));
+    assert!(plan_from(&mut broker, "dead", Some("other")).unwrap_err().is_retryable());
 }

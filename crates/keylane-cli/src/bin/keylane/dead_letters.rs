@@ -99,6 +99,9 @@ pub(crate) struct RedriveFlags {
     /// The destination [default: the topic on which each message failed]
     #[arg(long, value_name = "TOPIC")]
     to: Option<String>,
+    /// Proceeds even if other groups read the destination; they receive the messages again
+    #[arg(long)]
+    all_groups: bool,
     /// Also sends the letters that were redriven before
     #[arg(long)]
     again: bool,
@@ -227,7 +230,10 @@ fn redrive(flags: &RedriveFlags, json: bool) -> Result {
     let selected = letters.len();
     letters.retain(|letter| flags.again || !sent.contains(letter, to));
     let skipped = selected - letters.len();
-    let plan = Redrive::plan(&mut *client, letters, to)?;
+    let plan = match flags.all_groups {
+        true => Redrive::plan_for_all_groups(&mut *client, letters, to)?,
+        false => Redrive::plan(&mut *client, letters, to)?,
+    };
     if journal.is_none() && !json {
         listing::print_table(plan.letters(), |letter| sent.contains(letter, to))?;
     }

@@ -191,7 +191,7 @@ fn the_guides_receiver_applies_a_mirrors_messages_and_ignores_a_redrive() {
     let url = Endpoint::start(|it| status(if it.offset() == 0 { 422 } else { 200 })).url;
     let other = format!("--log log --topic t --group other --dead-letter-topic dead --to {url}");
     original.finish(spawn(&mut original.forwarder(&other)));
-    original.run("dead-letters redrive --log log --topic dead", 0);
+    original.run("dead-letters redrive --log log --topic dead --all-groups", 0);
     assert_eq!(deliver(&original, &[]), r#"{"A": "paid"}"#);
     assert_eq!(deliver(&mirror, &["shipped"]), r#"{"A": "shipped"}"#);
 }
