@@ -20,6 +20,7 @@ use crate::wire::request::{self, Request};
 use crate::{Access, Error};
 
 mod calls;
+mod compaction;
 mod denials;
 mod exclusive;
 mod frames;
@@ -37,6 +38,7 @@ mod waiting;
 
 use calls::Call;
 pub(crate) use calls::{Reply, Timeout};
+use compaction::KeylessTopics;
 use denials::{DenialKey, Denials};
 use link::{Link, ThreadGuard};
 pub(crate) use link::{LinkListener, Responder};
@@ -131,6 +133,7 @@ struct Inner {
     live: Mutex<Pool<Link, Infallible>>,
     /// The cached routes. This mutex is locked before `links` and the pools.
     routes: Mutex<Routes>,
+    keyless_topics: KeylessTopics,
     is_proxied: AtomicBool,
     alive: Mutex<Option<ThreadGuard>>,
     threads: Receiver<()>,
@@ -223,6 +226,7 @@ impl Client {
             bulk: Mutex::new(Pool::new()),
             live: Mutex::new(Pool::new()),
             routes: Mutex::default(),
+            keyless_topics: KeylessTopics::default(),
             is_proxied: AtomicBool::new(false),
             alive: Mutex::new(Some(alive)),
             threads,

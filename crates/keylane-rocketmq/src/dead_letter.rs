@@ -23,7 +23,7 @@ mod writer;
 pub(crate) use undurable::Undurable;
 
 /// The property that says why a message was dead-lettered.
-const REASON: &str = "keylane.reason";
+pub(crate) const REASON: &str = "keylane.reason";
 /// The property that marks a dead letter whose message had no body.
 const EMPTY_BODY: &str = "keylane.empty_body";
 /// The most bytes of the reason that are kept. Brokers limit a message's properties to 32 KiB in
@@ -174,7 +174,7 @@ fn outgoing(letter: &DeadLetter) -> Outgoing {
     let body = if is_empty { Bytes::from_static(b"\0") } else { payload };
     let dead = with_origin(copy(message, body), message);
     let dead = letter.label_headers().fold(dead, |dead, (name, value)| dead.property(name, value));
-    let header = |name: &str| message.headers().get(name).flatten().map(text);
+    let header = |name: &str| message.headers().first(name).flatten().map(text);
     let topic = header(RETRY_TOPIC).unwrap_or_else(|| message.queue().topic().to_owned());
     let id = header(ORIGIN_ID).or_else(|| header(UNIQUE_ID)).or_else(|| header(MESSAGE_ID));
     let id = id.unwrap_or_default();

@@ -54,6 +54,7 @@
 
 mod access;
 mod allocate;
+mod batch;
 mod channel;
 mod client;
 mod config;

@@ -7,6 +7,7 @@ use keylane_source::{
     EndOffset, Fetch, Message, Position, QueueId, SeekTo, SourceError, TopicClient, Watermark,
 };
 
+use crate::batch::lacks_keys;
 use crate::client::{PRODUCER_GROUP, Transfers, now_ms};
 use crate::dead_letter::copy_for_redrive;
 use crate::filter::Filter;
@@ -14,6 +15,7 @@ use crate::key::KeyRules;
 use crate::source::fetch::decode::{Decoder, Gaps, Pulled};
 use crate::wire::code::response;
 use crate::wire::frame::NO_REMARK;
+use crate::wire::properties::KEYS;
 use crate::wire::reply;
 use crate::wire::request::{self, Pull};
 use crate::{Client, Durability, Error, KeyFrom, Unreadable};
@@ -89,8 +91,10 @@ impl RocketMqTopics {
         if let Some(fault) = outgoing.fault() {
             return Err(Error::configuration(format!("send to {queue}: {fault}")));
         }
-        // Brokers accept an empty body only in a batch.
-        let request = match outgoing.body().is_empty() {
+        // Only a batch stores an empty body uncompressed, but a compaction topic would drop it
+        // without an error if it has no key.
+        let has_keys = !lacks_keys(outgoing.get(KEYS).map(str::as_bytes));
+        let request = match outgoing.body().is_empty() && has_keys {
             true => request::send_batch(PRODUCER_GROUP, queue.into(), &[outgoing], 0, now_ms())
                 .map_err(|error| Error::from(error).context(format_args!("send to {queue}")))?,
             false => request::send(PRODUCER_GROUP, queue.into(), &outgoing, None, now_ms()),
@@ -104,6 +108,9 @@ impl RocketMqTopics {
     fn publish_batch(&self, messages: &[Message]) -> Result<bool, SourceError> {
         let (queue, batch) =
             (messages[0].queue(), Vec::from_iter(messages.iter().map(copy_for_redrive)));
+        if self.client.is_compacted(queue)? {
+            return Ok(false);
+        }
         let request = request::send_batch(PRODUCER_GROUP, queue.into(), &batch, 0, now_ms());
         match self.client.at_queue(queue, request.map_err(Error::from)?, reply::stored) {
             Ok(durability) => require_durable(queue, durability).map(|()| true),
@@ -255,6 +262,25 @@ impl TopicClient for RocketMqTopics {
             Err(error) if is_empty_group(&error) => Ok(Vec::new()),
             members => members.map_err(to_source_error),
         }
+    }
+
+    fn reading_groups(&mut self, topic: &str) -> Result<Vec<String>, SourceError> {
+        let route = self.client.route(topic).map_err(to_source_error)?;
+        let mut groups = HashSet::new();
+        for (broker, address) in route.masters() {
+            match self.client.invoke(address, request::groups(topic), reply::groups) {
+                Ok(found) => groups.extend(found),
+                Err(error) if error.code() == Some(response::REQUEST_CODE_NOT_SUPPORTED) => {
+                    return Err(SourceError::fatal("a proxy does not list the groups of a topic"));
+                }
+                Err(error) => {
+                    let error = error.context(format_args!("list its groups on {broker}"));
+                    return Err(to_source_error(error));
+                }
+            }
+        }
+        let is_built_in = |group: &str| group == TOOLS_GROUP || group.starts_with("CID_RMQ_SYS_");
+        Ok(groups.into_iter().filter(|group| !is_built_in(group)).collect())
     }
 }
 

@@ -3,7 +3,8 @@
 use keylane_source::{Position, QueueId};
 
 use super::{Client, now_ms};
-use crate::wire::properties::SHARDING_KEY;
+use crate::batch::{Feature, NEEDS_KEYS, PROPERTIES_MAX, lacks_keys};
+use crate::wire::properties::{KEYS, SHARDING_KEY};
 use crate::wire::{reply, request};
 use crate::{Error, Outgoing};
 
@@ -120,7 +121,12 @@ impl Client {
     /// # Errors
     ///
     /// Fails like [`send`](Self::send), or if the batch exceeds the broker's limit (by default
-    /// 4 MiB).
+    /// 4 MiB). It also fails if a message has a delay, a transaction, a priority or a lite topic,
+    /// which brokers ignore in a batch.
+    ///
+    /// A compaction topic drops the messages of a batch that have no [key](Outgoing::key), so such
+    /// a batch fails too. That needs the topic's settings, which a client cannot read through a
+    /// proxy or without the permission GET.
     pub fn send_batch(&self, queue: QueueId, messages: &[Outgoing]) -> Result<Sent, Error> {
         Ok(self.send_batch_with_receipt(queue, messages)?.if_durable()?.sent)
     }
@@ -136,10 +142,37 @@ impl Client {
         messages: &[Outgoing],
     ) -> Result<Receipt, Error> {
         check(queue, messages)?;
+        if let Some(fault) = messages.iter().find_map(fault_in_batch) {
+            return Err(Error::configuration(format!("send to {queue}: {fault}")));
+        }
+        let is_keyless = |message: &Outgoing| lacks_keys(message.get(KEYS).map(str::as_bytes));
+        if messages.iter().any(is_keyless) && self.is_compacted(queue)? {
+            let topic = queue.topic();
+            return Err(Error::configuration(format!(
+                "send to {queue}: {topic:?} {NEEDS_KEYS}; set Outgoing::key"
+            )));
+        }
         let request = request::send_batch(PRODUCER_GROUP, queue.into(), messages, 0, now_ms())
             .map_err(|error| Error::from(error).context(format_args!("send to {queue}")))?;
-        Ok(stored(queue, self.at_queue(queue, request, reply::sent)?))
+        let sent = self.at_queue(queue, request, reply::sent);
+        Ok(stored(queue, sent.inspect_err(|_| self.0.keyless_topics.forget(queue))?))
     }
+}
+
+/// Returns the reason why the message cannot be part of a batch, if there is one.
+fn fault_in_batch(message: &Outgoing) -> Option<String> {
+    let mut length = 0;
+    for (name, value) in &message.properties {
+        if let Some(feature) = Feature::of(name.as_bytes(), value.as_bytes(), now_ms) {
+            return Some(format!("a message in a batch cannot have {feature}: send it alone"));
+        }
+        length += name.len() + value.len() + 2;
+    }
+    (length > PROPERTIES_MAX).then(|| {
+        format!(
+            "a message has {length} bytes of properties: at most {PROPERTIES_MAX} fit in a batch"
+        )
+    })
 }
 
 fn check(queue: QueueId, messages: &[Outgoing]) -> Result<(), Error> {

@@ -80,7 +80,7 @@ impl Client {
         })
     }
 
-    fn master_of(&self, queue: QueueId) -> Result<String, Error> {
+    pub(super) fn master_of(&self, queue: QueueId) -> Result<String, Error> {
         let broker = queue.broker().unwrap_or_default();
         let mut route = self.known_route(queue.topic())?;
         if route.master(broker).is_none() {

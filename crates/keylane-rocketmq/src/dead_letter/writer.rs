@@ -12,8 +12,10 @@ use keylane_source::{Ack, DeadLetter, QueueId};
 
 use super::outgoing;
 use super::undurable::Undurable;
+use crate::batch::lacks_keys;
 use crate::client::{Client, PRODUCER_GROUP, Transfers, now_ms};
 use crate::config::retry_topic;
+use crate::wire::properties::KEYS;
 use crate::wire::reply;
 use crate::wire::request::{self, Place, Request, Tries};
 use crate::{Error, Outgoing, Route};
@@ -114,7 +116,9 @@ impl Writer {
             for (letter, ack) in letters.try_iter().take(WAITING_MAX) {
                 bytes += letter.message.size();
                 let fits = bytes <= BATCH_BYTES_MAX && batch_key(&letter) == batch_key(&first);
-                if !fits || self.destination.feeds(letter.message.queue()) {
+                // Only a single send shows whether the topic stores a letter without `KEYS`.
+                let is_safe = is_keyless(&first) || !is_keyless(&letter);
+                if !fits || !is_safe || self.destination.feeds(letter.message.queue()) {
                     next = Some((letter, ack));
                     break;
                 }
@@ -256,4 +260,8 @@ impl Writer {
 /// Returns the broker and the number of attempts, which all dead letters of a batch must share.
 fn batch_key(letter: &DeadLetter) -> (Option<&'static str>, u32) {
     (letter.message.queue().broker(), letter.attempts.max(1))
+}
+
+fn is_keyless(letter: &DeadLetter) -> bool {
+    lacks_keys(letter.message.headers().last(KEYS).flatten())
 }

@@ -1,53 +1,84 @@
-//! Turns an output into a RocketMQ message: its key becomes the sharding key, and its headers become
-//! properties.
+//! Turns an output into a RocketMQ message: its key becomes the sharding key and `KEYS`, and its
+//! headers become properties.
 
 use bytes::BufMut;
-use keylane_source::Output;
+use keylane_source::{DeadLetter, Output};
 
+use crate::Outgoing;
+use crate::batch::{Feature, PROPERTIES_MAX, lacks_keys};
+use crate::client::now_ms;
 use crate::config::{RETRY_PREFIX, TOPIC_MAX, check_name};
+use crate::dead_letter::REASON;
 use crate::source::fetch::decode::{FLAG, MESSAGE_ID};
 use crate::wire::message::put_inner;
 use crate::wire::properties::{
-    self, AFTER_NAME, AFTER_VALUE, DELAY, MAX_RECONSUME_TIMES, RECONSUME_TIME, SHARDING_KEY,
-    TRANSACTION_PREPARED, TRANSFER,
+    AFTER_NAME, AFTER_VALUE, DELAY, KEYS, MAX_RECONSUME_TIMES, ORIGIN_ID, POP_RECEIPT, PRIORITY,
+    RECONSUME_TIME, RETRY_TOPIC, SHARDING_KEY, TRANSACTION_PREPARED, TRANSFER, UNIQUE_ID, is_plain,
 };
-
-/// The protocol allows 32,767 bytes of properties, and a broker may append some of its own.
-const PROPERTIES_MAX: usize = 32_000;
 
 /// About what a broker adds to each message that it stores, without the topic.
 const STORED_OVERHEAD: usize = 128;
 
-/// Returns the text by which the output's queue is selected. RocketMQ has no empty values.
-pub(super) fn sharding_key(output: &Output) -> Option<&str> {
+/// Returns the output's key, or else a sharding key among its headers. RocketMQ has no empty values.
+fn key(output: &Output) -> Option<&[u8]> {
     let own = output.key().filter(|key| !key.is_empty());
-    let key = own.or_else(|| output.headers().get(SHARDING_KEY).flatten())?;
-    str::from_utf8(key).ok().filter(|key| !key.is_empty())
+    own.or_else(|| output.headers().get(SHARDING_KEY).flatten()).filter(|key| !key.is_empty())
 }
 
-/// Returns the headers that become properties. Those that describe the delivery of another message
-/// are left out, because a listener may have copied all headers of its own.
-fn headers(output: &Output) -> impl Iterator<Item = (&[u8], &[u8])> {
-    const LEFT_OUT: [&str; 10] = [
-        SHARDING_KEY,
-        DELAY,
-        TRANSACTION_PREPARED,
-        TRANSFER,
-        RECONSUME_TIME,
-        MAX_RECONSUME_TIMES,
-        MESSAGE_ID,
-        FLAG,
-        "REAL_TOPIC",
-        "REAL_QID",
-    ];
-    output.headers().iter().filter_map(|(name, value)| {
-        let is_left_out = name.is_empty()
-            || LEFT_OUT.iter().any(|known| known.as_bytes() == name)
-            || name.starts_with(b"TIMER_")
-            || name.starts_with(b"INNER_");
-        let value = value.filter(|value| !value.is_empty())?;
-        (!is_left_out).then_some((name, value))
-    })
+/// Returns the text by which the output's queue is selected.
+pub(super) fn sharding_key(output: &Output) -> Option<&str> {
+    str::from_utf8(key(output)?).ok()
+}
+
+/// Returns the value of `KEYS`, by which a compaction topic keeps messages: the header, or else the
+/// key. A header that only repeats a copied sharding key is replaced together with that key.
+fn keys(output: &Output) -> Option<&[u8]> {
+    let header = |name| output.headers().last(name).flatten();
+    let own = header(KEYS).filter(|keys| !lacks_keys(Some(keys)));
+    own.filter(|keys| header(SHARDING_KEY) != Some(keys)).or_else(|| key(output))
+}
+
+/// Returns whether a compaction topic would drop the output.
+pub(super) fn is_keyless(output: &Output) -> bool {
+    lacks_keys(keys(output))
+}
+
+/// Returns the properties of the output's message. Headers that describe the delivery of another
+/// message are left out, because a listener may have copied all headers of its own.
+fn properties(output: &Output) -> impl Iterator<Item = (&[u8], &[u8])> {
+    let is_letter =
+        || [DeadLetter::REASON, REASON].iter().any(|name| output.headers().get(name).is_some());
+    let is_left_out = move |name: &[u8]| match str::from_utf8(name) {
+        Ok("" | SHARDING_KEY | KEYS | FLAG | UNIQUE_ID | MESSAGE_ID | DELAY | PRIORITY)
+        | Ok(TRANSACTION_PREPARED | TRANSFER | RECONSUME_TIME | MAX_RECONSUME_TIMES)
+        | Ok(POP_RECEIPT | "REAL_TOPIC" | "REAL_QID" | "CLUSTER" | "WAIT" | "__CRC32#") => true,
+        // A retry or a dead letter of the output would name the other message's topic and id.
+        Ok(RETRY_TOPIC | ORIGIN_ID) => !is_letter(),
+        _ => name.starts_with(b"TIMER_") || name.starts_with(b"INNER_"),
+    };
+    let own = [(SHARDING_KEY.as_bytes(), key(output)), (KEYS.as_bytes(), keys(output))];
+    let headers = output.headers().iter().filter(move |(name, _)| !is_left_out(name));
+    let all = own.into_iter().chain(headers);
+    all.filter_map(|(name, value)| Some((name, value.filter(|value| !value.is_empty())?)))
+}
+
+/// Returns a feature that the output asks for, and that a batch would ignore. The properties of a
+/// delivered message do not count, because the broker has already acted on them.
+fn ignored_feature(output: &Output) -> Option<Feature> {
+    let has_any = |names: [&str; 2]| names.iter().any(|name| output.headers().get(name).is_some());
+    let mut delays = 0;
+    for (name, value) in output.headers().iter() {
+        match Feature::of(name, value.unwrap_or_default(), now_ms) {
+            None | Some(Feature::Transaction | Feature::Receipt) => {}
+            Some(Feature::Delay) => delays += 1,
+            // Every delivered message has one of these ids.
+            Some(_) if has_any([UNIQUE_ID, MESSAGE_ID]) => {}
+            Some(feature) => return Some(feature),
+        }
+    }
+    // A broker adds one of these to a message that it has delayed.
+    let is_served = delays == 1 && has_any(["REAL_TOPIC", "TIMER_DEQUEUE_MS"]);
+    (delays > 0 && !is_served).then_some(Feature::Delay)
 }
 
 /// Checks that a broker could store the output, whatever its state.
@@ -57,13 +88,14 @@ pub(super) fn check(output: &Output) -> Result<(), String> {
     if topic.starts_with(RETRY_PREFIX) {
         return Err(format!("output topic {topic:?} is a retry topic, which takes no batches"));
     }
-    let is_text = |bytes| str::from_utf8(bytes).is_ok_and(properties::is_plain);
-    let key = output.key().filter(|key| !key.is_empty());
-    let key = key.or_else(|| output.headers().get(SHARDING_KEY).flatten());
+    if let Some(feature) = ignored_feature(output) {
+        return Err(format!(
+            "an output for {topic} cannot have {feature}: send that message with Client::send"
+        ));
+    }
+    let is_text = |bytes| str::from_utf8(bytes).is_ok_and(is_plain);
     let mut length = 0;
-    for (name, value) in
-        key.map(|key| (SHARDING_KEY.as_bytes(), key)).into_iter().chain(headers(output))
-    {
+    for (name, value) in properties(output) {
         if !is_text(name) || !is_text(value) {
             return Err(format!(
                 "the key and the headers of an output for {topic} must be UTF-8, without U+0001 \
@@ -83,20 +115,32 @@ pub(super) fn check(output: &Output) -> Result<(), String> {
 
 /// Returns about how many bytes the output takes in a broker's log.
 pub(super) fn stored_size(output: &Output) -> usize {
-    output.size() + output.topic().len() + STORED_OVERHEAD
+    output.size() + output.key().map_or(0, <[u8]>::len) + output.topic().len() + STORED_OVERHEAD
 }
 
 /// Appends an output that has passed the [check] to the body of a batch. `scratch` is overwritten.
 pub(super) fn put(body: &mut Vec<u8>, output: &Output, scratch: &mut Vec<u8>) {
     scratch.clear();
-    let key = sharding_key(output).map(|key| (SHARDING_KEY.as_bytes(), key.as_bytes()));
-    for (name, value) in key.into_iter().chain(headers(output)) {
+    for (name, value) in properties(output) {
         scratch.put_slice(name);
         scratch.put_u8(AFTER_NAME);
         scratch.put_slice(value);
         scratch.put_u8(AFTER_VALUE);
     }
-    let flag = output.headers().text(FLAG).and_then(|flag| flag.parse().ok()).unwrap_or(0);
-    put_inner(body, flag, output.payload().unwrap_or_default(), scratch)
+    put_inner(body, flag(output), output.payload().unwrap_or_default(), scratch)
         .expect("the engine has checked its size");
+}
+
+/// Returns an output that has passed the [check] as a message for a single send.
+pub(super) fn outgoing(output: &Output) -> Outgoing {
+    let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
+    Outgoing {
+        body: output.payload().unwrap_or_default().to_vec().into(),
+        properties: properties(output).map(|(name, value)| (text(name), text(value))).collect(),
+        flag: flag(output),
+    }
+}
+
+fn flag(output: &Output) -> i32 {
+    output.headers().text(FLAG).and_then(|flag| flag.parse().ok()).unwrap_or(0)
 }

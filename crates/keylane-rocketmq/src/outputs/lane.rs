@@ -6,6 +6,10 @@
 //! outputs are sent again, but newer ones must not precede that late copy. So the lane first sends
 //! a single output. Once that is stored, the broker is reading its connections again, and the lane
 //! gives it [`SETTLE_TIME`] to finish the earlier requests.
+//!
+//! A compaction topic acknowledges a batch's keyless outputs and then drops them, but it refuses a
+//! single one. So the first keyless output is sent alone, and only its success lets others into
+//! batches. Unlike a lookup of the topic's settings, that works through a proxy and with any login.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -15,6 +19,7 @@ use keylane_source::{Output, QueueId};
 use super::encode;
 use super::topic::{Style, Topic};
 use crate::client::{PRODUCER_GROUP, now_ms};
+use crate::wire::properties::{LITE_TOPIC, SHARDING_KEY};
 use crate::wire::request::{self, Request};
 
 /// By default, a broker drops a send that has waited for 200 ms.
@@ -35,6 +40,7 @@ pub(super) struct Lane {
     /// How many of the first outputs are in flight, and the style of their request.
     in_flight: Option<(usize, Style)>,
     doubt: Doubt,
+    keyless: Keyless,
     /// The sources of the parts that are stored. A handover must not precede a late copy either, so
     /// these wait until there is no doubt.
     complete: Vec<QueueId>,
@@ -46,6 +52,16 @@ enum Doubt {
     None,
     Unanswered,
     SettlesAt(Instant),
+}
+
+/// Whether the queue stores outputs without a key.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Keyless {
+    #[default]
+    Unknown,
+    /// Such an output is in flight alone.
+    OnTrial,
+    Stored,
 }
 
 impl Lane {
@@ -81,6 +97,9 @@ impl Lane {
     /// Builds a request for the first outputs. Returns it with the earliest of their deadlines.
     pub(super) fn send(&mut self, to: QueueId, topic: &Topic) -> (Request, Option<Instant>) {
         let style = topic.style();
+        if self.is_untried(&self.parts[0].outputs[0].1) {
+            return self.send_alone(to, style);
+        }
         let bytes_max = if self.doubt == Doubt::None { topic.request_bytes_max() } else { 0 };
         let first = &self.parts[0];
         let key = encode::sharding_key(&first.outputs[0].1);
@@ -96,7 +115,8 @@ impl Lane {
         'parts: for part in &self.parts {
             for (_, output) in &part.outputs {
                 bytes += encode::stored_size(output);
-                if count > 0 && (bytes > bytes_max || !fits(part, output)) {
+                let joins = || bytes <= bytes_max && fits(part, output) && !self.is_untried(output);
+                if count > 0 && !joins() {
                     break 'parts;
                 }
                 encode::put(&mut body, output, &mut scratch);
@@ -111,7 +131,32 @@ impl Lane {
             Style::OneKey => request.sharded(key.unwrap_or(&first.source.to_string())),
         };
         self.in_flight = Some((count, style));
+        // A refused trial that was to be resent has expired meanwhile.
+        if self.keyless == Keyless::OnTrial {
+            self.keyless = Keyless::Unknown;
+        }
         (request.without_creating_topic(), deadline)
+    }
+
+    fn is_untried(&self, output: &Output) -> bool {
+        self.keyless != Keyless::Stored && encode::is_keyless(output)
+    }
+
+    /// Builds a single send for the first output, which has no key.
+    fn send_alone(&mut self, to: QueueId, style: Style) -> (Request, Option<Instant>) {
+        let first = &self.parts[0];
+        let message = encode::outgoing(&first.outputs[0].1);
+        let request = request::send(PRODUCER_GROUP, to.into(), &message, None, now_ms());
+        // A proxy would derive a message type from these properties, which it ignores in a batch.
+        let has_type = [SHARDING_KEY, LITE_TOPIC].iter().any(|name| message.get(name).is_some());
+        let request = match style {
+            Style::OneKey => request.sharded(&first.source.to_string()),
+            Style::Plain if !has_type => request,
+            Style::Plain | Style::Transferred => request.transferred(),
+        };
+        self.in_flight = Some((1, style));
+        self.keyless = Keyless::OnTrial;
+        (request.without_creating_topic(), first.deadline)
     }
 
     /// Ends the request in flight. Returns the number of its outputs, and its style.
@@ -125,6 +170,9 @@ impl Lane {
 
     /// Drops the first `count` outputs, which are stored.
     pub(super) fn record_stored(&mut self, mut count: usize, now: Instant) {
+        if self.keyless == Keyless::OnTrial {
+            self.keyless = Keyless::Stored;
+        }
         if self.doubt == Doubt::Unanswered {
             self.doubt = Doubt::SettlesAt(now + SETTLE_TIME);
         }
@@ -153,6 +201,8 @@ impl Lane {
         if is_in_doubt {
             self.doubt = Doubt::Unanswered;
         }
+        // The topic may be created again, with another policy.
+        self.keyless = Keyless::Unknown;
         std::mem::take(&mut self.parts)
     }
 }

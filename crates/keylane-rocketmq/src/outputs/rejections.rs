@@ -9,6 +9,7 @@ use keylane_source::{Output, OutputCheck};
 use parking_lot::RwLock;
 
 use super::encode;
+use crate::batch::NEEDS_KEYS;
 
 /// How long a missing topic or queue postpones messages before they fail. It may be in creation.
 pub(super) const GRACE: Duration = Duration::from_secs(5);
@@ -37,7 +38,9 @@ pub(super) struct Rejection {
     /// The size of the smallest output that a broker has refused as too large.
     pub(super) refused_size: Option<usize>,
     /// The topic's message type, if a proxy has refused outputs because of it.
-    pub(super) message_type: Option<&'static str>,
+    pub(super) message_type: Option<String>,
+    /// Whether a broker has refused an output because it has no key.
+    pub(super) is_compacted: bool,
 }
 
 impl Rejection {
@@ -53,8 +56,11 @@ impl Rejection {
         if let (true, Some(partition)) = (self.lacks_queue(output), output.partition()) {
             return Err(format!("output topic {topic:?} has no writable queue {partition}"));
         }
-        if let Some(kind) = self.message_type {
+        if let Some(kind) = &self.message_type {
             return Err(format!("output topic {topic:?} takes only messages of the type {kind}"));
+        }
+        if self.is_compacted && encode::is_keyless(output) {
+            return Err(format!("output topic {topic:?} {NEEDS_KEYS}"));
         }
         let size = output.size();
         if self.refused_size.is_some_and(|refused| size >= refused) {

@@ -51,7 +51,8 @@ pub(super) struct Topic {
     style: Style,
     request_bytes_max: usize,
     refused_size: Option<usize>,
-    message_type: Option<&'static str>,
+    message_type: Option<String>,
+    is_compacted: bool,
 }
 
 /// What follows from a server's refusal.
@@ -74,6 +75,7 @@ impl Topic {
             request_bytes_max: REQUEST_BYTES_MAX,
             refused_size: None,
             message_type: None,
+            is_compacted: false,
         }
     }
 
@@ -150,20 +152,24 @@ impl Topic {
     ) -> Refusal {
         let text = error.to_string();
         if error.is_wrong_message_type() {
-            let is_expected = |kind: &&str| text.contains(&format!("expected type is {kind},"));
-            match (["FIFO", "DELAY", "TRANSACTION"].into_iter().find(is_expected), style) {
+            match (expected_type(&text), style) {
                 (Some("FIFO"), Style::Plain) => self.style = Style::Transferred,
                 (Some("FIFO"), Style::Transferred) => self.style = Style::OneKey,
                 (kind, _) => {
-                    self.message_type = kind;
+                    self.message_type = kind.map(str::to_owned);
                     self.style = Style::Plain;
                     return Refusal::Fail;
                 }
             }
             return Refusal::Resend;
         }
-        // Brokers have no code for a batch that is too large.
-        if error.code().is_some() && text.contains("size exceeded") {
+        if error.code() == Some(response::MESSAGE_ILLEGAL) && text.contains("key is missing") {
+            self.is_compacted = true;
+            return Refusal::Fail;
+        }
+        // Brokers have no code for a batch or a single message that is too large.
+        let signs = ["size exceeded", "msg body or properties length"];
+        if error.code().is_some() && signs.iter().any(|sign| text.contains(sign)) {
             let outputs: Vec<_> = outputs.collect();
             if let [output] = outputs[..] {
                 self.refused_size = self.refused_size.into_iter().chain([output.size()]).min();
@@ -188,9 +194,17 @@ impl Topic {
             queues: self.wanted.map(|_| queues),
             is_confirmed: self.wanted.is_some_and(|(_, since)| now >= since + GRACE),
             refused_size: self.refused_size,
-            message_type: self.message_type,
+            message_type: self.message_type.clone(),
+            is_compacted: self.is_compacted,
         }
     }
+}
+
+/// Returns the message type that a proxy's refusal demands, unless a batch has it. A proxy reports
+/// `UNSPECIFIED` also while it cannot read the topic's settings, so that counts as an outage.
+fn expected_type(refusal: &str) -> Option<&str> {
+    let (kind, _) = refusal.split_once("expected type is ")?.1.split_once(',')?;
+    (!matches!(kind, "NORMAL" | "UNSPECIFIED")).then_some(kind)
 }
 
 /// Returns the index of an output's queue among the `queues` that producers select from. Outputs

@@ -134,6 +134,17 @@ pub(crate) struct Locked {
 }
 
 #[derive(Debug, Deserialize)]
+pub(crate) struct Groups {
+    #[serde(rename = "groupList")]
+    pub(crate) names: Vec<String>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct TopicConfig {
+    pub(crate) attributes: Option<BTreeMap<String, String>>,
+}
+
+#[derive(Debug, Deserialize)]
 pub(crate) struct Members {
     #[serde(rename = "consumerIdList")]
     pub(crate) client_ids: Vec<String>,

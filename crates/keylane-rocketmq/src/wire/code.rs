@@ -42,10 +42,12 @@ codes! {
     GET_CONSUMER_CONNECTION_LIST = 203
     RESET_CONSUMER_CLIENT_OFFSET = 220
     GET_CONSUMER_STATUS_FROM_CLIENT = 221
+    QUERY_TOPIC_CONSUME_BY_WHO = 300
     GET_CONSUMER_RUNNING_INFO = 307
     CONSUME_MESSAGE_DIRECTLY = 309
     SEND_MESSAGE_V2 = 310
     SEND_BATCH_MESSAGE = 320
+    GET_TOPIC_CONFIG = 351
 }
 
 /// Describes the permission that a request needs, in the terms of version 5.3. `topic` and `group`
@@ -58,7 +60,11 @@ pub(crate) fn permission(code: i32, topic: &str, group: &str) -> String {
         None => format!("topic {topic}"),
     };
     match code {
-        GET_MAX_OFFSET | GET_MIN_OFFSET | SEARCH_OFFSET_BY_TIMESTAMP => {
+        GET_MAX_OFFSET
+        | GET_MIN_OFFSET
+        | SEARCH_OFFSET_BY_TIMESTAMP
+        | GET_TOPIC_CONFIG
+        | QUERY_TOPIC_CONSUME_BY_WHO => {
             format!("GET on {resource}")
         }
         _ if retry_group.is_some() => format!("SUB on {resource}"),

@@ -52,13 +52,15 @@ const COMPRESS_FROM: usize = 4 * 1024;
 /// Returns the body to send and its compression flags. Large bodies are compressed with zlib, which
 /// every version supports.
 pub(crate) fn for_sending(body: &Bytes) -> (Bytes, i32) {
-    if body.len() < COMPRESS_FROM {
+    if (1..COMPRESS_FROM).contains(&body.len()) {
         return (body.clone(), 0);
     }
     let mut small = Vec::new();
     let level = flate2::Compression::fast();
     match flate2::read::ZlibEncoder::new(&body[..], level).read_to_end(&mut small) {
-        Ok(_) if small.len() < body.len() => (small.into(), super::message::COMPRESSED),
+        Ok(_) if small.len() < body.len() || body.is_empty() => {
+            (small.into(), super::message::COMPRESSED)
+        }
         _ => (body.clone(), 0),
     }
 }

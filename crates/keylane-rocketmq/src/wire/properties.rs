@@ -20,6 +20,8 @@ pub(crate) const RECONSUME_TIME: &str = "RECONSUME_TIME";
 pub(crate) const MAX_RECONSUME_TIMES: &str = "MAX_RECONSUME_TIMES";
 pub(crate) const DELAY: &str = "DELAY";
 pub(crate) const TRANSACTION_PREPARED: &str = "TRAN_MSG";
+pub(crate) const PRIORITY: &str = "_SYS_MSG_PRIORITY_";
+pub(crate) const POP_RECEIPT: &str = "POP_CK";
 pub(crate) const TRANSFER: &str = "TRANSFER_FLAG";
 pub(crate) const INNER_COUNT: &str = "INNER_NUM";
 

@@ -99,6 +99,19 @@ pub(crate) fn members(frame: &Frame) -> Result<Vec<String>, Failure> {
     Ok(body::from_json::<Members>(&frame.body)?.client_ids)
 }
 
+pub(crate) fn groups(frame: &Frame) -> Result<Vec<String>, Failure> {
+    done(frame)?;
+    Ok(body::from_json::<body::Groups>(&frame.body)?.names)
+}
+
+/// Decodes a topic's configuration, and returns whether it is a compaction topic.
+pub(crate) fn is_compacted(frame: &Frame) -> Result<bool, Failure> {
+    done(frame)?;
+    let attributes = body::from_json::<body::TopicConfig>(&frame.body)?.attributes;
+    let policy = attributes.and_then(|mut attributes| attributes.remove("cleanup.policy"));
+    Ok(policy.is_some_and(|policy| policy == "COMPACTION"))
+}
+
 pub(crate) fn connections(frame: &Frame) -> Result<Connections, Failure> {
     done(frame)?;
     Ok(body::from_json(&frame.body)?)

@@ -38,15 +38,19 @@ impl Request {
     /// request header's properties (field `i`), because a proxy reads it from there even for a
     /// batch.
     pub(crate) fn transferred(self) -> Self {
-        let own = self.fields.get("i").map_or("", String::as_str);
-        let mark = properties::encode(&[(properties::TRANSFER.to_owned(), "true".to_owned())]);
-        let all = format!("{own}{mark}");
-        self.with("i", all)
+        self.with_property(properties::TRANSFER, "true")
     }
 
-    /// Gives a batch's header the sharding key of all its messages.
+    /// Adds the sharding key of all its messages to a send's header.
     pub(crate) fn sharded(self, key: &str) -> Self {
-        self.with("i", properties::encode(&[(properties::SHARDING_KEY.to_owned(), key.to_owned())]))
+        self.with_property(properties::SHARDING_KEY, key)
+    }
+
+    fn with_property(self, name: &str, value: &str) -> Self {
+        let own = self.fields.get("i").map_or("", String::as_str);
+        let added = properties::encode(&[(name.to_owned(), value.to_owned())]);
+        let all = format!("{own}{added}");
+        self.with("i", all)
     }
 
     /// Keeps a send from creating a missing topic, by naming that topic as its own template.
@@ -175,6 +179,15 @@ pub(crate) fn members(group: &str) -> Request {
     Request::new(code::GET_CONSUMER_LIST_BY_GROUP).with("consumerGroup", group)
 }
 
+/// Builds a request for the groups that subscribe to a topic, or have offsets in it.
+pub(crate) fn groups(topic: &str) -> Request {
+    Request::new(code::QUERY_TOPIC_CONSUME_BY_WHO).with("topic", topic)
+}
+
+pub(crate) fn topic_config(topic: &str) -> Request {
+    Request::new(code::GET_TOPIC_CONFIG).with("topic", topic)
+}
+
 pub(crate) fn connections(group: &str) -> Request {
     Request::new(code::GET_CONSUMER_CONNECTION_LIST).with("consumerGroup", group)
 }
@@ -237,7 +250,7 @@ impl From<QueueId> for Place<'static> {
     }
 }
 
-/// Builds a request that sends one message.
+/// Builds a request that sends one message. Brokers refuse an empty body, unless it is compressed.
 pub(crate) fn send(
     group: &str,
     place: Place<'_>,

@@ -64,6 +64,52 @@ fn letters_go_to_their_own_broker_or_else_to_another() {
 }
 
 #[test]
+fn a_keyless_letter_does_not_vanish_in_a_batch_for_a_compaction_topic() {
+    let cluster = cluster(1);
+    cluster.topic("a", "compacted", 1);
+    // The other letters queue up behind the first.
+    cluster.fault("a", 310, 1, What::Slow(std::time::Duration::from_millis(200)));
+    let mut messages = grouped(queue("a", 0), 5);
+    messages[0] = messages[0].clone().with_headers([("KEYS", Some("k"))].into_iter().collect());
+    let error = store(&mut sink(&cluster, "compacted"), &messages).unwrap_err();
+    assert!(error.to_string().contains("key is missing"), "{error}");
+}
+
+#[test]
+fn a_keyless_message_is_not_published_to_a_compaction_topic() {
+    let cluster = cluster(1);
+    cluster.topic("a", "compacted", 1);
+    let mut topics = RocketMqTopics::new(Client::new([&cluster.name_server]).unwrap());
+    let empty = Message::new(QueueId::on_broker("compacted", "a", 0), Offset::ZERO);
+    for messages in [vec![empty.clone()], vec![empty.with_payload("x"); 2]] {
+        let error = topics.publish("compacted", &messages);
+        assert!(error.unwrap_err().to_string().contains("key is missing"));
+    }
+}
+
+#[test]
+fn a_redrive_is_refused_while_another_group_reads_the_topic() {
+    let cluster = cluster(1);
+    let client = Client::new([&cluster.name_server]).unwrap();
+    let headers = [(DeadLetter::ORIGIN_TOPIC, Some("t"))].into_iter().collect();
+    let stored = Message::new(QueueId::on_broker("dead", "a", 0), Offset::ZERO);
+    let letter = Letter::new(stored.with_headers(headers));
+    let mut topics = RocketMqTopics::new(client.clone());
+    let mut plan = || Redrive::plan(&mut topics, vec![letter.clone()], None).map(drop);
+    let start = keylane_source::Watermark::new(0).unwrap();
+    for group in ["billing", "TOOLS_CONSUMER"] {
+        client.commit(group, queue("a", 0), start).unwrap();
+    }
+    plan().unwrap();
+    client.commit("shipping", queue("a", 0), start).unwrap();
+    let error = plan().unwrap_err().to_string();
+    assert!(error.contains(r#""billing", "shipping""#), "{error}");
+    cluster.fault("a", 300, 1, What::Refuse(3));
+    let error = plan().unwrap_err().to_string();
+    assert!(error.contains("a proxy") && error.contains("--all-groups"), "{error}");
+}
+
+#[test]
 fn a_letter_for_a_missing_topic_fails_until_the_topic_exists() {
     let cluster = cluster(1);
     let mut sink = sink(&cluster, "dead");
@@ -101,6 +147,11 @@ fn a_message_that_the_broker_calls_illegal_is_not_retried() {
 
 /// Creates a topic with one queue and this message type on the first broker.
 pub(crate) fn typed_topic(real: &Real, suffix: &str, message_type: &str) -> QueueId {
+    topic_with(real, suffix, &format!("+message.type={message_type}"))
+}
+
+/// Creates a topic with one queue and these attributes.
+pub(crate) fn topic_with(real: &Real, suffix: &str, attributes: &str) -> QueueId {
     let (topic, broker) =
         (format!("{}-{suffix}", real.topic), real.route.masters().next().unwrap().0);
     let request = Frame::request(17)
@@ -111,7 +162,7 @@ pub(crate) fn typed_topic(real: &Real, suffix: &str, message_type: &str) -> Queu
         .with("perm", 6)
         .with("topicFilterType", "SINGLE_TAG")
         .with("order", false)
-        .with("attributes", format!("+message.type={message_type}"));
+        .with("attributes", attributes);
     assert_eq!(real.ask_broker(broker, &request).code, 0);
     // A proxy would cache the missing route, so only the name server is polled.
     until("it has a route", || real.client.route(&topic).map(drop).map_err(|e| e.to_string()));
@@ -160,6 +211,29 @@ fn real_broker_stores_and_redrives_letters_whatever_the_message_type() {
         redrive.send(&mut topics, |_| Ok(())).unwrap_or_else(|e| panic!("{message_type}: {e}"));
         assert_eq!(contents(&read_all(&real, to, 20)), contents(&messages), "{message_type}");
     }
+}
+
+#[test]
+fn real_broker_names_the_other_group_that_a_redrive_would_reach() {
+    let test = "real_broker_names_the_other_group_that_a_redrive_would_reach";
+    let Some(real) = real(test, 2) else { return };
+    let (origin, dead) = (real.route.readable()[0], typed_topic(&real, "dead", "NORMAL"));
+    let mut sink =
+        RocketMqDeadLetters::to_topic([&real.server], dead.topic(), real::access()).unwrap();
+    store(&mut sink, &grouped(origin, 1)).unwrap();
+    let letters = letters(&real, dead, 1);
+    let plan = || Redrive::plan(&mut topics(&real), letters.clone(), None).map(drop);
+    if real::is_behind_a_proxy() {
+        let error = plan().unwrap_err().to_string();
+        return assert!(error.contains("a proxy") && error.contains("--all-groups"), "{error}");
+    }
+    let _billing = Member::reading(real.config(), real.route.readable());
+    plan().unwrap();
+    let shipping = format!("{}-shipping", real.group);
+    let config = real.config_of(&shipping).subscribe(&real.topic, "*").retries(false);
+    let _shipping = Member::reading(config, real.route.readable());
+    let error = plan().unwrap_err().to_string();
+    assert!(error.contains(&shipping), "{error}");
 }
 
 #[test]
@@ -212,7 +286,8 @@ fn round_trip(real: &Real, name: &str, messages: &[Message], to: QueueId) -> Vec
         RocketMqDeadLetters::to_topic([&real.server], dead.topic(), real::access()).unwrap();
     messages.chunks(1).for_each(|one| store(&mut sink, one).unwrap());
     let (end, count) = (real.client.max_offset(to).unwrap().get(), messages.len() as u64);
-    let redrive = Redrive::plan(&mut topics, letters(real, dead, count), Some(to.topic())).unwrap();
+    let letters = letters(real, dead, count);
+    let redrive = Redrive::plan_for_all_groups(&mut topics, letters, Some(to.topic())).unwrap();
     redrive.send(&mut topics, |_| Ok(())).unwrap();
     read_all(real, to, end + count).split_off(usize::try_from(end).unwrap())
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use keylane::{Consumer, FailurePolicy, Headers, Message, Outcome, Output, listen};
 use keylane_rocketmq::{Client, Config, Outgoing, RocketMqSource, RocketMqTopics};
-use keylane_source::{TopicClient, read_range};
+use keylane_source::{QueueId, TopicClient, read_range};
 
 use crate::apache::Apache;
 use crate::broker::{Cluster, Put, What};
@@ -13,7 +13,11 @@ use crate::engine::{STOP, until};
 use crate::member::{cluster, config};
 use crate::real::{self, Real, real};
 
+mod batches;
+
+const SEND_ONE: i32 = 310;
 const SEND_BATCH: i32 = 320;
+const TOPIC_CONFIG: i32 = 351;
 const SHARDING_KEY: &str = "__SHARDINGKEY";
 
 /// Returns a copy of the message for this topic.
@@ -60,13 +64,19 @@ fn an_output_has_its_key_and_headers_but_not_the_delay_of_a_copied_message() {
     cluster.topic("a", "out", 1);
     put(&cluster, &["a1"]);
     let consumer = start(config(&cluster), |message| {
-        let headers = [("TAGS", "paid"), ("DELAY", "3"), (SHARDING_KEY, "old"), ("empty", "")];
+        let headers = [
+            ("TAGS", "paid"),
+            ("DELAY", "3"),
+            ("REAL_TOPIC", "t"),
+            (SHARDING_KEY, "old"),
+            ("empty", ""),
+        ];
         let headers: Headers = headers.into_iter().map(|(name, text)| (name, Some(text))).collect();
         copy(message, "out").with_headers(headers)
     });
     until_true("it is stored", || !stored(&cluster, "a", "out").is_empty());
     consumer.stop(STOP).unwrap();
-    let expected = Put::new("a1").with(SHARDING_KEY, "a").with("TAGS", "paid");
+    let expected = Put::new("a1").with(SHARDING_KEY, "a").with("KEYS", "a").with("TAGS", "paid");
     assert_eq!(stored(&cluster, "a", "out")[0].properties, expected.properties);
     assert_eq!(cluster.committed("a", "g", "t", 0), Some(1));
 }

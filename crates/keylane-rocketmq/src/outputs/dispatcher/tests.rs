@@ -286,6 +286,20 @@ fn a_proxy_gets_the_header_that_its_topic_needs() {
 }
 
 #[test]
+fn any_type_that_a_proxy_demands_fails_the_message_unless_the_proxy_does_not_know_it() {
+    for (kind, fails) in [("PRIORITY", true), ("LITE", true), ("UNSPECIFIED", false)] {
+        let mut rig = Rig::routed();
+        rig.send(0, "b1");
+        let remark = format!(
+            "TopicMessageType validate failed, the expected type is {kind}, but actual type is NORMAL"
+        );
+        assert_eq!(rig.respond(0, refused(13, &remark)), ["0 has failed: [0]"]);
+        let expected = format!("output topic \"out\" takes only messages of the type {kind}");
+        assert_eq!(rig.check(&output("b1")).1.err(), fails.then_some(expected));
+    }
+}
+
+#[test]
 fn outputs_that_are_not_durable_fail_and_are_not_repeated_at_once() {
     let mut rig = Rig::routed();
     rig.send(0, "b1");

@@ -44,8 +44,10 @@ impl Shared {
             41 => broker.lock(request, lease, name),
             42 => broker.unlock(request, name),
             203 => broker.list_subscriptions(request),
+            300 => broker.list_groups(request),
             310 => broker.send(request),
             320 => broker.send_batch(request),
+            351 => topic_config(&request.fields["topic"]),
             _ => Frame::answer(3),
         };
         drop(state);
@@ -110,6 +112,18 @@ pub(super) fn name_server(state: &State, request: &Frame) -> Frame {
     let route = json!({"queueDatas": queues, "brokerDatas": brokers, "filterServerTable": {},
         "orderTopicConf": state.ordered_topics.get(topic)});
     Frame::answer(0).with_body(route.to_string())
+}
+
+/// The name of the only topic with `cleanup.policy=COMPACTION`.
+const COMPACTED: &str = "compacted";
+
+fn topic_config(topic: &str) -> Frame {
+    let policy = if topic == COMPACTED { "COMPACTION" } else { "DELETE" };
+    Frame::answer(0).with_body(json!({"attributes": {"cleanup.policy": policy}}).to_string())
+}
+
+fn lacks_key(topic: &str, put: &Put) -> bool {
+    topic == COMPACTED && put.property("KEYS").is_none_or(|keys| keys.trim().is_empty())
 }
 
 fn key(request: &Frame) -> Key {
@@ -293,6 +307,12 @@ impl Broker {
         }
     }
 
+    fn list_groups(&self, request: &Frame) -> Frame {
+        let of_topic = self.offsets.keys().filter(|key| key.1 == request.fields["topic"]);
+        let groups: Vec<_> = of_topic.map(|(group, ..)| group).collect();
+        Frame::answer(0).with_body(json!({"groupList": groups}).to_string())
+    }
+
     fn list_subscriptions(&self, request: &Frame) -> Frame {
         let group = &request.fields["consumerGroup"];
         let Some(table) = self.subscriptions.get(group) else { return Frame::answer(206) };
@@ -361,6 +381,9 @@ impl Broker {
             stored_ms: request.number("g") + self.clock_ahead_ms,
             replica: 0,
         };
+        if lacks_key(&topic, &put) {
+            return Frame::answer(13).with_remark("Required message key is missing");
+        }
         self.stored(&topic, number("e").unwrap().max(0), vec![put])
     }
 
@@ -382,6 +405,8 @@ impl Broker {
             });
             rest = &rest[total..];
         }
+        // As in Apache's broker, these are acknowledged, but never become readable.
+        puts.retain(|put| !lacks_key(&request.fields["b"], put));
         let queue = i32::try_from(request.number("e")).unwrap();
         self.stored(&request.fields["b"], queue, puts)
     }
