@@ -24,7 +24,8 @@ pub enum KeyFrom {
     ///
     /// Messages without one keep their queue's order, as with Java's orderly listener. That
     /// includes those of Java's `MessageQueueSelector`. Their [key](Message::key) is `KEYS`, which
-    /// does not affect their order.
+    /// does not affect their order. Where a queue changes between messages with and without a
+    /// sharding key, the later ones wait until all earlier ones are finished.
     #[default]
     ShardingKey,
     /// The [sharding key](Self::ShardingKey) if present, else the whole of `KEYS`, which must then
@@ -37,7 +38,8 @@ pub enum KeyFrom {
     /// The property of this name.
     Property(String),
     /// The sharding key if present, else the queue's name. `KEYS` and lite topics are ignored.
-    /// Otherwise the order is that of [`ShardingKey`](Self::ShardingKey).
+    /// Unlike with [`ShardingKey`](Self::ShardingKey), the two kinds of messages do not wait for
+    /// each other.
     ShardingKeyOrQueue,
 }
 
@@ -63,7 +65,7 @@ impl KeyFrom {
     /// Whether release 0.1.7, which ignores the Go client's sharding key, would select a different
     /// key for this message.
     pub(crate) fn differs_in_0_1_7(&self, message: &Message) -> bool {
-        let get = |name| message.headers().get(name).flatten();
+        let get = |name| message.headers().first(name).flatten();
         let is_from_go = || get(GO_SHARDING_KEY).is_some() && get(SHARDING_KEY).is_none();
         match self {
             Self::ShardingKey | Self::ShardingKeyOrKeys => {

@@ -36,6 +36,14 @@ pub trait DefaultOrder: Send + Sync {
         true
     }
 
+    /// Returns whether one entity of this queue can have messages both in [`Lane::Queue`] and in
+    /// another lane. Wherever the queue changes between the two kinds, later messages then wait
+    /// until all earlier ones are finished. It must always return the same result for a queue.
+    /// Default: `false`.
+    fn mixes_lanes(&self, _queue: QueueId) -> bool {
+        false
+    }
+
     /// Returns the lane of a message, with or without a key. It must always return the same lane
     /// for the same message. A panic counts as a failed attempt of the message.
     fn lane(&self, message: &Message) -> Lane;

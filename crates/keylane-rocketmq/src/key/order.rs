@@ -1,5 +1,5 @@
 //! The default order: under [`KeyFrom::ShardingKey`], messages without a sharding key keep their
-//! queue's order.
+//! queue's order, and do not overlap with those that have one.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use keylane_source::{DefaultOrder, Lane, Message, QueueId};
 
 use super::{KeyFrom, KeyRules, has_sharding_key};
+use crate::config::RETRY_PREFIX;
 
 pub(crate) struct QueueOrder {
     rules: KeyRules,
@@ -45,6 +46,13 @@ impl DefaultOrder for QueueOrder {
     fn applies_to(&self, queue: QueueId) -> bool {
         self.is_adopted.store(true, Ordering::Relaxed);
         self.rules.shared_in(queue.topic()).is_none_or(|key| *key == KeyFrom::ShardingKey)
+    }
+
+    /// The producers of a topic can begin or cease to set sharding keys. A retry queue has no such
+    /// point, because its messages come from any queues and topics.
+    fn mixes_lanes(&self, queue: QueueId) -> bool {
+        let topic = queue.topic();
+        !topic.starts_with(RETRY_PREFIX) && *self.rules.of(topic) == KeyFrom::ShardingKey
     }
 
     fn lane(&self, message: &Message) -> Lane {

@@ -103,6 +103,24 @@ fn real_broker_orders_one_topic_by_keys_and_another_by_queue() {
 }
 
 #[test]
+fn accounts_keep_their_order_while_producers_begin_and_cease_to_set_sharding_keys() {
+    for sharded in [[false, true], [true, false]] {
+        let cluster = cluster(1);
+        for step in 0..STEPS {
+            for account in 0..ACCOUNTS {
+                let put = Put::new(format!("{account} {step}"));
+                let put = match sharded[2 * step / STEPS] {
+                    true => put.with("__SHARDINGKEY", &account.to_string()),
+                    false => put,
+                };
+                cluster.put("a", "t", 0, put);
+            }
+        }
+        consume(config(&cluster), ACCOUNTS * STEPS, |_| false);
+    }
+}
+
+#[test]
 fn a_retried_message_has_the_key_and_the_order_of_its_topic() {
     let cluster = cluster(1);
     cluster.topic("a", "u", 1);

@@ -65,9 +65,14 @@ fn the_first_step_of_each_order_or_else_of_each_queue_runs_first() {
             Ok(Outcome::RetryAfter(Duration::from_secs(3_600)))
         });
         let consumer = Consumer::builder(source.unwrap()).shards(1).start(listener).unwrap();
+        // By default, the last messages wait behind those that have no sharding key.
+        let passing = if property.is_none() && *rule == KeyFrom::ShardingKey { 0 } else { QUEUES };
         until("each queue is read", || {
             let ends = calls.lock().unwrap().iter().filter(|it| *it == "end").count();
-            if ends == QUEUES { Ok(()) } else { Err(ends.to_string()) }
+            let blocked = consumer.blocked_keys(None, 99);
+            let held: u64 = blocked.iter().map(|key| key.waiting + 1).sum();
+            let is_read = ends == passing && held >= 3 * ORDERS as u64;
+            if is_read { Ok(()) } else { Err(format!("{ends} ends, {held} held")) }
         });
         consumer.stop(STOP).unwrap();
         let mut calls = calls.lock().unwrap().clone();

@@ -9,6 +9,8 @@ use keylane_testkit::script::Script;
 
 use crate::support::*;
 
+mod changes;
+
 /// Applies to queue 0. A key `q…` or no key is in the queue's lane, and `n-NAME-…` in a named one.
 struct ByPrefix(u32);
 

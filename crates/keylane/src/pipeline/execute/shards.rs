@@ -68,6 +68,11 @@ impl Shards {
         self.cells[shard].shard.lock().reports().busy_with(queue)
     }
 
+    /// Counts the epoch's messages that an orderly listener has handled, but not committed.
+    pub(crate) fn kept(&self, epoch: u64) -> u64 {
+        self.iter().map_while(|cell| cell.shard.lock().kept(epoch)).sum::<usize>() as u64
+    }
+
     /// Drops the shard's futures that have a message of this epoch.
     pub(crate) fn abort_futures(&self, shard: usize, epoch: u64) {
         self.cells[shard].abort_futures(|it| it.number == epoch);

@@ -236,6 +236,12 @@ impl Queues {
         !self.backlogged.is_empty()
     }
 
+    /// Returns the fewest finished messages that can let a queue pass its barrier.
+    pub(super) fn unfinished_before_barrier(&self) -> Option<u64> {
+        let queues = self.backlogged.iter().map(|slot| &self.all[slot]);
+        queues.filter_map(Queue::unfinished_before_barrier).min()
+    }
+
     /// Admits from each queue's backlog, rotating the order between rounds. With `has_canary`, a
     /// queue may exceed `span_max` by one message, which tests whether the downstream service
     /// works.

@@ -61,6 +61,15 @@ impl Found {
 pub(crate) type TenantLoads = BTreeMap<TenantId, (Tenant, TenantStatus)>;
 
 impl Shard {
+    /// Counts the epoch's messages that wait for the listener's commit. Returns `None` unless the
+    /// listener is orderly.
+    pub(crate) fn kept(&self, epoch: u64) -> Option<usize> {
+        let is_of_epoch =
+            |kept: &&Vec<Held>| kept.first().is_some_and(|held| held.epoch.number == epoch);
+        let kept = self.lanes.iter().map(|lane| &lane.kept).filter(is_of_epoch);
+        self.settings.one_lane.then(|| kept.map(Vec::len).sum())
+    }
+
     /// Adds the tenants that have a running call or a waiting message in this shard to `loads`.
     pub(crate) fn add_tenants(&self, loads: &mut TenantLoads, now: Instant) {
         let Some(queues) = &self.tenants else { return };

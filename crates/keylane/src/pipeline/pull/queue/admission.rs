@@ -14,7 +14,8 @@
 //! have freed enough room to admit all of it. Backpressure never drops a message.
 //!
 //! Admission also skips messages that the previous owner's commit metadata lists as finished, and
-//! stops at a *barrier*, a message that must run alone in its queue.
+//! stops at a *barrier*: a message that must run alone in its queue, or a change between two kinds
+//! of lanes.
 //!
 //! A slow routing function makes admission continue in a later step: see [`RoutingPace`].
 //!
@@ -123,6 +124,13 @@ impl Queue {
         self.reading().is_some_and(Reading::is_at_barrier)
     }
 
+    /// Returns how many messages must finish before the backlog can pass a barrier, if it waits at
+    /// one.
+    pub(in crate::pipeline) fn unfinished_before_barrier(&self) -> Option<u64> {
+        let reading = self.reading().filter(|reading| reading.is_at_barrier())?;
+        Some(reading.tracker.as_ref()?.unfinished())
+    }
+
     /// Returns whether admission is suspended regardless of the budget: the application has paused
     /// the queue, stale commit metadata must be replaced first, or the queue is being levelled for
     /// its next owner.
@@ -190,15 +198,19 @@ impl Queue {
         let may_admit = !is_paused && limit.is_none();
         let tracker = reading.tracker.as_mut()?;
         // A barrier needs the queue to be idle, which includes calls left over from earlier epochs.
-        let is_idle = || {
-            let is_free = |shard| cx.shards.busy_with(shard, id).is_none();
-            tracker.unfinished() == 0 && (0..cx.shards.len()).all(is_free)
+        let is_free = || (0..cx.shards.len()).all(|shard| cx.shards.busy_with(shard, id).is_none());
+        let is_idle = || tracker.unfinished() == 0 && is_free();
+        // An orderly listener may commit its messages only in a later call of their lane.
+        let is_drained = || {
+            let unfinished = tracker.unfinished();
+            (unfinished == 0 || unfinished == cx.shards.kept(reading.epoch.number)) && is_free()
         };
         let backlog = reading.backlog.as_slice();
         let until = match &cx.config.barrier {
             Some(is_barrier) => reading.barriers.limit(backlog, is_barrier, is_idle),
             None => u64::MAX,
         };
+        let until = until.min(reading.barriers.changes.limit(backlog, cx.config, is_drained));
         let (until, span_max) = span.limits(backlog, until, reading.account.span.max());
         let mut admission = Admission {
             until: until.min(marked_to),
@@ -262,7 +274,10 @@ impl Queue {
         Some(States::new(newest_per_key, self.id, end))
     }
 
-    fn withdraw_inherited(&mut self, cause: Withdrawn, cx: &StepContext<'_>) {
+    fn withdraw_inherited(&mut self, cause: Withdrawn, cx: &mut StepContext<'_>) {
+        if self.refuse_replay(cause, cx) {
+            return;
+        }
         self.commits.withdraw(cause);
         self.may_need_commit = true;
         if matches!(cause, Withdrawn::Rerouted | Withdrawn::OutOfOrder(_)) {
@@ -339,6 +354,7 @@ impl Admit for Admission<'_> {
                 return;
             }
             let Self { epoch, now, .. } = *self;
+            self.inherited.trace(self.backlog.as_slice(), self.router.placed(), epoch);
             let page = self.tracker.page();
             if placed < self.backlog.len() {
                 self.router.collect(self.backlog.by_ref().take(placed), epoch, page, now);

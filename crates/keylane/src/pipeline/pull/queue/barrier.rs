@@ -5,8 +5,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use keylane_source::Message;
 
+use self::changes::LaneChanges;
 use crate::config::IsBarrier;
 use crate::pipeline::shared::user_code::panic_text;
+
+mod changes;
 
 /// Tracks the next barrier message of one epoch.
 #[derive(Debug, Default)]
@@ -16,6 +19,7 @@ pub(super) struct Barriers {
     next: Option<Barrier>,
     /// Whether a barrier from an earlier epoch may still be running.
     follows_barrier: bool,
+    pub(super) changes: LaneChanges,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -58,10 +62,10 @@ impl Barriers {
     }
 
     /// Returns whether `first`, the message at the front of the backlog, has to wait because of a
-    /// barrier.
+    /// barrier or a change of lanes.
     pub(super) fn holds(&self, first: &Message) -> bool {
         let is_reached = |it: Barrier| first.offset().get() >= it.offset + u64::from(it.is_due);
-        self.follows_barrier || self.next.is_some_and(is_reached)
+        self.follows_barrier || self.next.is_some_and(is_reached) || self.changes.holds(first)
     }
 
     fn find(&mut self, backlog: &[Message], is_barrier: &IsBarrier) -> Option<Barrier> {

@@ -188,10 +188,14 @@ impl Queue {
         self.evidence.as_deref_mut()
     }
 
-    /// Returns whether a barrier may be in flight, in which case no other message of the queue can
-    /// run.
+    /// Returns whether a barrier may be in flight or the backlog waits at a change of lanes, in which
+    /// case no further message of the queue can run.
     pub(in crate::pipeline) fn runs_barrier(&self) -> bool {
-        self.reading().is_some_and(|reading| reading.barriers.may_run())
+        self.reading().is_some_and(|reading| {
+            let first = reading.backlog.as_slice().first();
+            let barriers = &reading.barriers;
+            barriers.may_run() || first.is_some_and(|first| barriers.changes.holds(first))
+        })
     }
 
     /// Returns the epoch's turnstile, which keeps messages from running during crash isolation.
