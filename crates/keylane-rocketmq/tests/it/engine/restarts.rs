@@ -49,6 +49,25 @@ fn a_topic_that_is_created_after_the_start_loses_nothing_with_latest() {
 }
 
 #[test]
+fn latest_delivers_exactly_the_messages_that_are_sent_after_the_start() {
+    let test = "latest_delivers_exactly_the_messages_that_are_sent_after_the_start";
+    let Some(real) = real(test, 1) else { return };
+    let queue = real.route.readable()[0];
+    real.send(queue, &vec![Outgoing::new("old"); 10]);
+    until("the old messages are indexed", || match real.client.max_offset(queue) {
+        Ok(end) if end.get() == 10 => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    let member = consumer(real.config(), StartFrom::Latest);
+    real.send(queue, &vec![Outgoing::new("new"); 100]);
+    until("the end is committed", || match real.client.committed(&real.group, queue) {
+        Ok(committed) if committed == Watermark::new(110) => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    assert_eq!(member.stop(STOP).unwrap().finished, 100);
+}
+
+#[test]
 fn a_stored_offset_one_past_the_end_replays_without_a_restart() {
     let test = "a_stored_offset_one_past_the_end_replays_without_a_restart";
     let Some(real) = real(test, 1) else { return };
