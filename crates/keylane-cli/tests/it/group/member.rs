@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use keylane_harness::process::{Process, test_command, wait_for_stop_request};
-use keylane_service::{Call, Service};
+use keylane_service::{Call, Service, Settings};
 use keylane_testkit::wait;
 use serde::Deserialize;
 use serde_json::json;
@@ -112,7 +112,9 @@ pub(super) fn serve() {
     let calls = File::options().append(true).create(true).open(format!("{name}.calls")).unwrap();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let _entered = runtime.enter();
-    let service = Service::from_env("HOOKS").unwrap().json::<Hook>();
+    // Scenarios send an endpoint's messages to every partition, so that every member has some.
+    let settings = Settings::from_env("HOOKS").unwrap().set_default("spread_keys", true);
+    let service = Service::new(settings).json::<Hook>();
     let service = match &*name {
         BY_MESSAGE_KEY => service,
         _ => service.key_field("/endpoint").tenant_field("/customer"),
