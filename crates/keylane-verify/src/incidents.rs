@@ -13,6 +13,7 @@ mod broker;
 mod draw;
 mod driver;
 mod examples;
+mod impasse;
 mod judge;
 pub mod opponent;
 mod options;

@@ -26,6 +26,8 @@ pub mod fault;
 #[cfg(all(feature = "sim", not(feature = "models")))]
 pub mod goals;
 #[cfg(all(feature = "sim", not(feature = "models")))]
+mod impasse;
+#[cfg(all(feature = "sim", not(feature = "models")))]
 pub mod incidents;
 #[cfg(feature = "models")]
 pub mod models;

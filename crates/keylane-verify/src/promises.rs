@@ -4,7 +4,7 @@
 //! | promise | checked by |
 //! | --- | --- |
 //! | safety | [`judge`], at each dead letter |
-//! | liveness | [`World::recover`], after the history's last step |
+//! | liveness | [`World::recover`], after the history's last step; while nothing succeeds, [`judge`] |
 //!
 //! A [`History`] has a number, which the simulator uses as its seed. Shorter histories have lower
 //! numbers.

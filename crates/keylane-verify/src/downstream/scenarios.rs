@@ -100,12 +100,17 @@ fn outage_without_breaker(seed: u64) -> Vec<Figure> {
 }
 
 /// An outage with only two messages. Their retries would run out before the breaker has seen the 20
-/// failures that normally open it, but they must still succeed.
+/// failures that normally open it, but they must still succeed. If the outage outlasts
+/// `give_up_after` and not yet the second wait, it costs one of them.
 fn outage_with_few_messages(setup: Setup, seed: u64) -> Vec<Figure> {
-    let model = Model { outage: 0..60, ..Model::unlimited() };
-    let setup = Setup { model, queues: 2, messages: 1, seconds: 62, ..setup };
-    let ran = with_breaker(setup, FailurePolicy::default().give_up_after(5 * SECOND)).run(seed);
-    vec![Figure::exactly("succeeded", ran.metrics.succeeded, 2)]
+    let model = Model { outage: 0..50, ..Model::unlimited() };
+    let setup = Setup { model, queues: 2, messages: 1, seconds: 52, ..setup };
+    let ran = with_breaker(setup.clone(), attempts(3)).run(seed);
+    let timed = with_breaker(setup, FailurePolicy::default().give_up_after(20 * SECOND)).run(seed);
+    vec![
+        Figure::exactly("succeeded", ran.metrics.succeeded, 2),
+        Figure::exactly("after give_up_after", timed.metrics.succeeded, 1),
+    ]
 }
 
 fn whole_batches(seed: u64) -> Vec<Figure> {
@@ -234,13 +239,15 @@ fn poison_run(setup: Setup, seed: u64) -> Vec<Figure> {
 
 fn only_poison(setup: Setup, seed: u64) -> Vec<Figure> {
     let model = Model { poison: 0..25, ..Model::unlimited() };
-    let mut setup = Setup { model, queues: 4, messages: 25, seconds: 60, ..setup };
+    let mut setup = Setup { model, queues: 4, messages: 25, seconds: 59, ..setup };
     setup = with_breaker(setup, attempts(2));
     let waiting = setup.run(seed);
+    let later = Setup { seconds: 400, ..setup.clone() }.run(seed);
     setup.config.flow.circuit_breaker = Some(CircuitBreaker::default().open_time_max(30 * SECOND));
     vec![
         Figure::exactly("dead letters", waiting.metrics.dead_lettered, 0),
         Figure("calls", waiting.tally.calls as f64, 100.0..=300.0),
+        Figure::exactly("after six times stall_after", later.metrics.dead_lettered, 2),
         Figure::exactly("with open_time_max", setup.run(seed).metrics.dead_lettered, 100),
     ]
 }

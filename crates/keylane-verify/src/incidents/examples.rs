@@ -52,6 +52,10 @@ const EXAMPLES: &[fn() -> Scenario] = &[
     one_route_hangs,
     one_route_is_throttled,
     one_of_two_batch_routes_fails,
+    long_outage_on_few_keys,
+    long_outage_of_tenants_through_rebalances,
+    long_unavailability_on_few_keys,
+    all_routes_fail,
 ];
 
 /// Returns the fixed scenario of this seed, if it has one. The fixed scenarios are numbered from 1.
@@ -342,6 +346,35 @@ fn one_route_is_throttled() -> Scenario {
 
 fn one_of_two_batch_routes_fails() -> Scenario {
     Scenario { kind: Kind::AsyncBatches, ..with_route_outage(What::Fails) }
+}
+
+/// An outage of eight times `give_up_after`. On so few keys, it looks like poison on each of them.
+fn with_long_outage(what: What) -> Scenario {
+    Scenario {
+        keys: 4,
+        rate: 4.0,
+        options: Some(|config| config.failure.give_up_after = Some(20 * SECOND)),
+        length: 250 * SECOND,
+        ..service([Incident::new(what, Who::All, 10..170)])
+    }
+}
+
+fn long_outage_on_few_keys() -> Scenario {
+    with_long_outage(What::Fails)
+}
+
+fn long_outage_of_tenants_through_rebalances() -> Scenario {
+    let rebalance_every = Some(15 * SECOND);
+    Scenario { tenants: 2, keys: 2, rebalance_every, ..with_long_outage(What::Fails) }
+}
+
+fn long_unavailability_on_few_keys() -> Scenario {
+    with_long_outage(What::Unavailable(None))
+}
+
+fn all_routes_fail() -> Scenario {
+    let incidents = vec![Incident::new(What::Fails, Who::All, 10..70)];
+    Scenario { incidents, ..with_route_outage(What::Fails) }
 }
 
 fn entities_are_not_found() -> Scenario {

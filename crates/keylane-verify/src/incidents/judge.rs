@@ -2,7 +2,7 @@
 //!
 //! | property | holds if |
 //! | --- | --- |
-//! | *Kept* | no healthy message is dead-lettered, and hopeless messages are |
+//! | *Kept* | no healthy message is dead-lettered, except as [`impasse`] allows, and hopeless messages are |
 //! | *Served* | healthy messages keep their throughput and their latency |
 //! | *Explained* | the health report names the reason for a long wait, and what ends it |
 //! | *Recovered* | breakers and holds have ended a minute after the incident |
@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
+use super::impasse;
 use super::options::Options;
 use super::sample::Sample;
 use super::scenario::{Incident, RECOVERY, SECOND, Scenario, What, Who};
@@ -178,7 +179,13 @@ impl Judge<'_> {
             let is_gone = self.scenario.has(|it| it.is_permanent() && it.who.covers(record));
             record.is_invalid() || record.is_fatal || was_rejected || has_outlasted || is_gone
         };
-        let lost = self.run.records.iter().find(|it| it.dead_lettered_at.is_some() && !may_go(it));
+        let overdue = impasse::allowed(self.scenario, self.run);
+        impasse::check_count(self.scenario, overdue.len())?;
+        let lost = self.run.records.iter().find(|record| {
+            record.dead_lettered_at.is_some()
+                && !may_go(record)
+                && !overdue.contains(&record.number)
+        });
         ensure(lost.is_none(), || format!("{lost:?} is dead-lettered"))
     }
 
@@ -456,6 +463,7 @@ impl Judge<'_> {
             let of_key = &by_key[&(record.tenant, record.key)];
             let has_failed = of_key.iter().any(|it| it.failures > 0 || it.calls.len() > 1);
             let is_explained = sample.explains(record.tenant, has_failed)
+                || sample.names_route(record.topic)
                 || self.scenario.has(|incident| names(sample, incident));
             ensure(is_explained, || {
                 format!("at {:?}, {record:?} waits; health has {:?}", sample.time, sample.problems)

@@ -181,6 +181,9 @@ impl Application for Receiver {
             }
             _ => Ok(Outcome::Done),
         };
+        if matches!(handled, Ok(Outcome::Unavailable(_))) {
+            record.unavailable_at = Some(world.now);
+        }
         if !record.is_undecodable {
             record.needs_token = matches!(handled, Ok(Outcome::Malformed(_) | Outcome::Reject(_)));
         }

@@ -62,6 +62,12 @@ impl Sample {
         self.problems.iter().any(|problem| problem.kind == kind)
     }
 
+    /// Returns whether the health report says that the route of this topic is failing.
+    pub(super) fn names_route(&self, topic: usize) -> bool {
+        let start = format!("route {:?} is failing", ["incidents", "other"][topic]);
+        self.problems.iter().any(|problem| problem.what.starts_with(&start))
+    }
+
     /// Returns whether the health report names a problem that really delays a message of this
     /// tenant.
     pub(super) fn explains(&self, tenant: u32, has_failed: bool) -> bool {

@@ -46,6 +46,8 @@ pub(super) struct Record {
     /// When the message's first successful call ended.
     pub(super) succeeded_at: Option<Duration>,
     pub(super) dead_lettered_at: Option<Duration>,
+    /// When the message last returned `Unavailable`.
+    pub(super) unavailable_at: Option<Duration>,
     pub(super) successes: u32,
     pub(super) failures: u32,
     /// Whether the message shared a mixed batch with a slow or hung message.

@@ -1,11 +1,13 @@
-//! Checks the safety promise. It sees only the calls, their results and the dead letters, and never
-//! the engine's state. Times count from the start of the history.
+//! Checks the safety promise, and that a message is given up while nothing succeeds. It sees only
+//! the calls, their results and the dead letters, and never the engine's state. Times count from the
+//! start of the history.
 
 use std::time::Duration;
 
 use super::history::{Fault, Listener, Rebalance, Setup};
 use super::member::{BREAKER_FAILURES, BURST, GIVE_UP_AFTER, OTHER_TOPIC, QUEUES};
 use crate::allowance::Allowance;
+use crate::impasse::Waits;
 
 pub(super) type Checked = Result<(), String>;
 
@@ -39,12 +41,30 @@ pub(super) struct Record {
     failures: Option<(Duration, Duration)>,
     /// The value of [`Judge::outage_time`] at the first failure.
     outage_time: Duration,
+    /// The first and the last ordinary failure in a call of its own.
+    lone_failures: Option<(Duration, Duration)>,
+    was_unavailable: bool,
 }
 
 impl Record {
     pub(super) fn new(queue: usize, key: &'static str, content: Content, timestamp: i64) -> Self {
-        let outage_time = Duration::ZERO;
-        Self { key, content, queue, timestamp, is_finished: false, failures: None, outage_time }
+        Self {
+            key,
+            content,
+            queue,
+            timestamp,
+            is_finished: false,
+            failures: None,
+            outage_time: Duration::ZERO,
+            lone_failures: None,
+            was_unavailable: false,
+        }
+    }
+
+    /// Returns whether these waits let the message be given up at its last ordinary failure.
+    fn is_overdue(&self, waits: &Waits) -> bool {
+        !self.was_unavailable
+            && self.lone_failures.is_some_and(|(first, last)| waits.allows(first, last))
     }
 }
 
@@ -65,6 +85,10 @@ pub(super) struct Judge {
     outage_since: Option<Duration>,
     past_outages: Duration,
     last_turn: [Option<Duration>; QUEUES],
+    /// The earliest and the latest time for the next dead letter while nothing succeeds. They differ
+    /// after a letter that an outage may or may not have allowed, or after a malformed message.
+    earliest: Waits,
+    latest: Waits,
 }
 
 impl Judge {
@@ -80,6 +104,8 @@ impl Judge {
             outage_since: None,
             past_outages: Duration::ZERO,
             last_turn: [None; QUEUES],
+            earliest: Waits::new(GIVE_UP_AFTER),
+            latest: Waits::new(GIVE_UP_AFTER),
         }
     }
 
@@ -101,6 +127,8 @@ impl Judge {
         self.failed_calls.clear();
         self.last_success = Some(now);
         self.lost = 0;
+        self.earliest.record_success();
+        self.latest.record_success();
         if let Some(allowance) = &mut self.allowance {
             allowance.record_success(usize::from(record.queue == OTHER_TOPIC));
         }
@@ -110,13 +138,48 @@ impl Judge {
         }
     }
 
-    /// Records a failure. `is_permanent` means that the message was found malformed.
+    fn is_outage(&self, now: Duration) -> bool {
+        self.outage_since.is_some_and(|since| now > since + DETECTION)
+    }
+
+    /// Records a failure in the waits, and checks that the message's previous failure was not the
+    /// one at which it had to be given up.
+    fn check_waits(
+        &mut self,
+        record: &mut Record,
+        fault: Fault,
+        is_alone: bool,
+        now: Duration,
+    ) -> Checked {
+        let was_outage = record.lone_failures.is_some_and(|(_, last)| self.is_outage(last));
+        if was_outage && self.allowance.is_some() && record.is_overdue(&self.latest) {
+            return Err(format!(
+                "Liveness: {record:?} is still retried, although nothing succeeds"
+            ));
+        }
+        self.earliest.record_failure(now);
+        match fault {
+            Fault::Error | Fault::Unroutable if is_alone => {
+                let first = record.lone_failures.map_or(now, |(first, _)| first);
+                record.lone_failures = Some((first, now));
+                self.latest.record_failure(now);
+            }
+            Fault::Unavailable => record.was_unavailable = true,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Records a failure. `is_alone` means that the call had no other message.
     pub(super) fn record_failure(
         &mut self,
         record: &mut Record,
-        is_permanent: bool,
+        fault: Fault,
+        is_alone: bool,
         now: Duration,
     ) -> Checked {
+        self.check_waits(record, fault, is_alone, now)?;
+        let is_permanent = fault == Fault::Permanent;
         if record.failures.is_none() {
             record.outage_time = self.outage_time(now);
         }
@@ -134,7 +197,10 @@ impl Judge {
         }
         let is_idle = now > self.last_success.unwrap_or_default().max(first) + 2 * LONG_WAIT;
         let Setup { listener, rebalance, .. } = self.setup;
-        if is_idle && listener == Listener::Each && rebalance == Rebalance::None {
+        if self.is_outage(now) {
+            // The call is a probe, which can come long after the message's turn.
+            self.last_turn[record.queue] = None;
+        } else if is_idle && listener == Listener::Each && rebalance == Rebalance::None {
             let before = self.last_turn[record.queue].replace(now);
             if before.is_some_and(|before| now < before + TURN) {
                 return Err(format!("Liveness: {record:?} takes a worker out of turn"));
@@ -181,15 +247,28 @@ impl Judge {
             }
             return self.spend().or_else(|why| broken(&why));
         }
+        self.latest.record_given_up(now);
+        let Some(objection) = self.objection(record, first, now) else { return Ok(()) };
+        if !record.is_overdue(&self.earliest) {
+            return broken(&objection);
+        }
+        self.earliest.record_given_up(now);
+        Ok(())
+    }
+
+    /// Returns why a message has not used up its retries outside outages, if it has not.
+    fn objection(&self, record: &Record, first: Duration, now: Duration) -> Option<String> {
         let down_since = self.topic_failures.and_then(|(_, since)| since);
         let is_down = down_since.is_some_and(|at| now > at + GRACE && self.last_success > Some(at));
         if record.content == Content::Healthy && is_down {
-            return broken("while its topic is down, and the other one works");
+            return Some("while its topic is down, and the other one works".to_owned());
+        }
+        if self.is_outage(now) && self.allowance.is_some() {
+            return Some("during an outage, before the wait has ended".to_owned());
         }
         let counted = (now - first).saturating_sub(self.outage_time(now) - record.outage_time);
-        if counted < GIVE_UP_AFTER && self.setup.listener != Listener::OrderlyWithoutRetries {
-            return broken(&format!("after {counted:.1?} outside outages"));
-        }
-        Ok(())
+        let is_timed = self.setup.listener != Listener::OrderlyWithoutRetries;
+        (is_timed && counted < GIVE_UP_AFTER)
+            .then(|| format!("after {counted:.1?} outside outages"))
     }
 }

@@ -61,6 +61,7 @@ impl Member {
         let batch_max = if listener == Listener::Each { 1 } else { 4 };
         let mut config = Config { shards: 1, batch_max, failure, seed: 1, ..Config::default() };
         config.channel_capacity = 1;
+        config.stall_after = GIVE_UP_AFTER;
         config.flow.circuit_breaker =
             Some(CircuitBreaker::default().failures(BREAKER_FAILURES).probe_interval(BACKOFF_MAX));
         config.flow.dead_letter_budget = Some(DeadLetterBudget::default().burst(BURST));

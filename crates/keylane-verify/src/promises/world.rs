@@ -296,7 +296,7 @@ impl World {
         if let Some((queue, offset, fault)) = failure {
             self.notes.push((self.now, Note::Call(queue, offset, Some(fault))));
             let record = &mut self.records[queue][offset];
-            self.judge.record_failure(record, fault == Fault::Permanent, self.now)?;
+            self.judge.record_failure(record, fault, call.messages.len() == 1, self.now)?;
             let verdicts = &mut self.member.verdicts;
             let mut decide =
                 |outcome| verdicts.reply(&call, 0, Reply::from_final_result(Ok(outcome)));

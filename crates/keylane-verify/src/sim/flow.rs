@@ -12,6 +12,7 @@ use super::plan::{MS, Plan, SECOND};
 use super::random::Random;
 use super::world::{SharedWorld, World};
 use crate::config::{Adaptive, CircuitBreaker, DeadLetterBudget, FlowConfig, Mode, Rate};
+use crate::impasse::Waits;
 use crate::pipeline::Flow;
 use crate::time::Clock;
 
@@ -26,6 +27,9 @@ pub(super) struct FlowNotes {
     started: HashMap<u64, Instant>,
     /// Messages that were skipped because their retries were exhausted.
     pub(super) exhausted: u64,
+    /// The count of successes at the process's last step, and the time of that step.
+    successes: (u64, Duration),
+    waits: Option<Waits>,
 }
 
 /// Returns whether the run of this seed has flow-control options.
@@ -107,6 +111,32 @@ impl World {
     pub(super) fn is_service_down(&self) -> bool {
         let period = self.plan.service_period.filter(|_| !self.calm).map(|it| it.as_micros());
         period.is_some_and(|period| (self.now - self.start).as_micros() % period < period / 3)
+    }
+
+    /// Records a process's count of successful messages before a step.
+    pub(super) fn note_successes(&mut self, member: MemberId, successes: u64) {
+        let now = self.now - self.start;
+        let period = self.plan.options.stall_after;
+        let notes = &mut self.desk(member).flow;
+        let (before, counted_at) = std::mem::replace(&mut notes.successes, (successes, now));
+        if notes.waits.is_none() || successes != before {
+            let waits = notes.waits.insert(Waits::new(period));
+            waits.record_failure(counted_at);
+        }
+    }
+
+    /// Returns whether nothing has succeeded for so long that a message may be given up now, although
+    /// its failures are excused. If it `has_attempts` left, nothing else allows that, so the next
+    /// wait begins.
+    pub(super) fn is_overdue(&mut self, member: MemberId, has_attempts: bool) -> bool {
+        let now = self.now - self.start;
+        let applies = self.plan.options.flow.breaker().is_some_and(|it| it.open_time_max.is_none());
+        let Some(waits) = &mut self.desk(member).flow.waits else { return false };
+        let is_overdue = applies && waits.allows(Duration::ZERO, now + SKEW);
+        if is_overdue && has_attempts {
+            waits.record_given_up(now);
+        }
+        is_overdue
     }
 
     /// Checks a delivery against the rate limits.

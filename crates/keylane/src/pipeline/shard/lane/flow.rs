@@ -38,15 +38,19 @@ impl Probe {
 
 impl Lane {
     /// Returns whether the lane's first message waits for the dead-letter budget. While the breaker
-    /// is open, a rejected message has no timer, and waits for a probe instead.
+    /// is open, a rejected message has no timer, and waits for a probe instead. So does a malformed
+    /// one whose turn has come.
     pub(in crate::pipeline::shard) fn is_over_budget(&self) -> bool {
         match self.reason() {
             Some(reason) => {
                 matches!(reason, Reason::OverBudget | Reason::Watching(Watch::Malformed { .. }))
             }
             None => {
-                let last_result = self.head.as_ref().map(|head| head.tag.failure().last_result());
-                matches!(self.state, LaneState::Ready) && last_result == Some(LastResult::Rejected)
+                let Some(head) = &self.head else { return false };
+                let failure = head.tag.failure();
+                let is_invalid = failure.last_result() == LastResult::Rejected
+                    || failure.malformed_since().is_some();
+                matches!(self.state, LaneState::Ready) && is_invalid
             }
         }
     }

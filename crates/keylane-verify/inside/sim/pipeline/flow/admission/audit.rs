@@ -5,6 +5,10 @@ use std::time::Instant;
 use super::Flow;
 
 impl Flow {
+    pub(crate) fn successes(&self) -> u64 {
+        self.keys.successes()
+    }
+
     /// Returns whether a shard is still waiting for a token, a probe or the end of a cooldown,
     /// although that is overdue.
     pub(crate) fn has_missed_timer(&self, now: Instant, source_wakes_at: Instant) -> bool {
