@@ -128,13 +128,19 @@ fn with_anyhow(payload: &Bytes, call: &Call<()>) -> anyhow::Result<()> {
     Ok(())
 }
 
+fn as_context(payload: &Bytes, call: &Call<()>) -> anyhow::Result<()> {
+    str::from_utf8(payload)?.parse::<u8>().with_context(|| call.rejected("not a number"))?;
+    Ok(())
+}
+
 fn in_batch(payloads: Vec<Bytes>, batch: BatchCall<()>) -> Result<(), BoxError> {
     payloads.iter().zip(batch.calls()).try_for_each(|(payload, call)| with_box(payload, call))
 }
 
 #[test]
 fn a_rejection_passes_through_the_question_mark() {
-    let kinds: [fn(Service) -> Launch; 4] = [
+    let kinds: [fn(Service) -> Launch; 5] = [
+        |service| service.run_blocking((), |payload, call| as_context(&payload, &call)),
         |service| service.run((), async |payload, call| with_box(&payload, &call)),
         |service| service.run_blocking((), |payload, call| with_anyhow(&payload, &call)),
         |service| service.run((), async |it, call| with_anyhow(&it, &call).context("charge")),
