@@ -156,6 +156,29 @@ fn slot(queue: QueueId) -> QueueId {
     QueueId::on_broker(queue.topic(), queue.broker().unwrap(), (1 << 20) + queue.index())
 }
 
+/// Restarts members whose `route_by` lists keys, so that each first reads from below the commit to
+/// verify the list. Returns the highest number of times that any message was handled.
+fn restart_with_route_by(group: &Group, config: &Config) -> usize {
+    for queue in &group.queues {
+        let message = |key| Outgoing::new("m").sharding_key(format!("{key}-{queue}"));
+        let batch = Vec::from_iter(["stuck", "fine"].repeat(500).into_iter().map(message));
+        for _ in 0..4 {
+            group.client.send_batch(*queue, &batch).unwrap();
+        }
+    }
+    let restart = |_| {
+        let builder = builder(config).route_by(|message| Ok(message.key_bytes().cloned()));
+        group.finish(group.start_with(builder.route_version(1).metadata_by_key(true)))
+    };
+    (0..3).map(restart).max().unwrap()
+}
+
+#[test]
+fn a_verified_list_of_keys_repeats_nothing() {
+    let (_cluster, group, config) = local();
+    assert_eq!(restart_with_route_by(&group, &config.state_topic("state")), 1);
+}
+
 #[test]
 fn a_deploy_creates_the_topic_and_repeats_nothing() {
     let (cluster, group, config) = local();
@@ -385,6 +408,16 @@ fn real_broker_repeats_nothing_in_a_deploy() {
         real::create_topic(&real.client, &topic, 1);
     }
     assert_eq!(group.deploy(&config.state_topic(topic)), earlier + 1);
+}
+
+#[test]
+fn real_broker_repeats_nothing_of_a_verified_list() {
+    let Some(real) = real::real("real_broker_repeats_nothing_of_a_verified_list", 1) else {
+        return;
+    };
+    let (group, config, topic) = on_real_broker(&real);
+    real::create_topic(&real.client, &topic, 1);
+    assert_eq!(restart_with_route_by(&group, &config.state_topic(topic)), 1);
 }
 
 #[test]
