@@ -74,6 +74,6 @@ fn a_routes_own_new_key_makes_it_wait_until_an_operator_seeks() {
     let member = release(&script, &outputs, &[("routes.orders.key_field", "/id")], false);
     until("the problem", || member.problems("queue").iter().any(|it| it.contains("outputs twice")));
     let seek = json!({"queue": "orders/0", "to": {"offset": 0}, "no_skip": true});
-    assert_eq!(member.post("/seek", seek).status, 200);
+    assert_eq!(member.post("/seek", seek).status, 204);
     until("the replay", || outputs.outputs().len() == 3);
 }
