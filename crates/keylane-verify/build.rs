@@ -5,7 +5,7 @@
 //! 2. The files in `inside` are overlaid on the copy, one folder per feature. A file replaces the
 //!    engine's file of the same path. Any other file becomes a child of its folder's module, and so
 //!    can access that module's private items.
-//! 3. The patches in `inside/models/edits.txt` and the planted faults in `faults.txt` are applied.
+//! 3. The patches in those folders' `edits.txt` and the planted faults in `faults.txt` are applied.
 //!    The build fails unless each patch matches exactly once.
 
 use std::fmt::Write as _;
@@ -39,8 +39,8 @@ fn main() {
             lay_over(&here.join("inside").join(feature), &engine);
         }
     }
-    if has("models") {
-        let (_, edits) = read_edits(&here.join("inside/models/edits.txt"));
+    if let Some(feature) = ["models", "sim"].into_iter().find(|feature| has(feature)) {
+        let (_, edits) = read_edits(&here.join("inside").join(feature).join("edits.txt"));
         edits.iter().for_each(|edit| apply(edit, &engine));
     }
     let (faults, edits) = read_edits(&here.join("faults.txt"));

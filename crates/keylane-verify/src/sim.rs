@@ -69,6 +69,7 @@ use self::plan::{MS, Plan, SECOND};
 use self::process::{Actor, Process};
 use self::random::Random;
 use self::surroundings::Agenda;
+pub(crate) use self::source::expect_scan;
 pub use self::tenants::has_tenants;
 use self::worker::Ready;
 use self::world::{SharedWorld, World};

@@ -27,6 +27,8 @@ impl Simulation {
         let target = match choice {
             0 => return source_loop.pause_queue(queue, now).unwrap_or_default(),
             1 | 2 => return source_loop.resume_queue(queue).unwrap_or_default(),
+            // A refused queue gets its seek when the faults have ended.
+            3 if source_loop.queues().iter().any(|queue| queue.refusal().is_some()) => return,
             3 => {
                 return source_loop
                     .seek(queue, SeekTo::Position(position(at)), now)

@@ -148,6 +148,14 @@ impl World {
         }
     }
 
+    /// Records whether a message that is given up follows an uncommitted one.
+    pub(super) fn note_given_up(&mut self, member: MemberId, item: &Item) {
+        let mut kept = self.desk(member).kept.values().flatten();
+        if kept.any(|kept| kept.epoch == item.epoch && kept.offset < item.offset) {
+            self.given_up_out_of_order.insert(item.queue);
+        }
+    }
+
     /// Reports a rollback to the checkers. Does nothing if the epoch has ended, because all
     /// uncommitted messages are then redelivered anyway.
     fn give_back(&mut self, member: MemberId, first: &Item, offsets: Vec<Offset>) {

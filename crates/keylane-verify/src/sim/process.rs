@@ -246,6 +246,7 @@ impl Process {
 
     pub(super) fn step(&mut self, actor: Actor) {
         let breaker = self.open_breaker();
+        self.world.lock().note_successes(self.member, self.source_loop.flow().successes());
         let exhausted = self.world.lock().desk(self.member).flow.exhausted;
         match actor {
             Actor::Source => self.step_source(),
@@ -359,6 +360,7 @@ impl Process {
             self.world.lock().desk(self.member).is_stopping = true;
         }
         let polled = std::mem::replace(&mut self.polled, Ok(()));
+        self.accept_duplicates(&Arc::clone(&self.world), now);
         self.source.restarts = self.source_loop.restarts();
         for queue in self.source_loop.expired_leases() {
             self.source.allow_restart_if_proven(queue, now);
@@ -473,9 +475,10 @@ fn observe(world: &mut World, member: MemberId, event: &Event) {
             let desk = world.desk(member);
             desk.service.at_end = desk.current.clone();
         }
-        Event::RoutingChanged { queue } if !world.plan.has_several_routings() => {
+        Event::RoutingChanged { queue } if !world.may_seem_rerouted(*queue) => {
             world.wrong(format!("{queue}: the routing has not changed"))
         }
+        Event::Sought { queue, .. } => world.forget_stored_outputs(*queue),
         Event::Unblocked { messages, .. } => world.desk(member).may_skip += messages,
         Event::Skipped { queue, offset, reason, .. } if reason == "covered by a rule" => {
             world.check_ruled(member, *queue, *offset);
@@ -495,11 +498,13 @@ fn observe(world: &mut World, member: MemberId, event: &Event) {
         Event::RevokeTimedOut { queue, .. } => world.timed_out(member, *queue),
         Event::Skipped { queue, offset, attempts, reason, .. } if reason != SKIPPED => {
             let is_exhausted = !reason.starts_with(REFUSED) && !reason.contains("routing function");
-            world.desk(member).flow.exhausted += u64::from(is_exhausted);
             let has_dead_keys = world.plan.options.flow.dead_key_after.is_some();
-            let policy = &world.plan.options.failure;
-            let allowed = policy.exhausted == Exhausted::Skip
-                && policy.attempts_max.is_some_and(|most| *attempts >= most || has_dead_keys)
+            let policy = world.plan.options.failure;
+            let is_spent =
+                policy.attempts_max.is_some_and(|most| *attempts >= most || has_dead_keys);
+            let is_overdue = is_exhausted && world.is_overdue(member, !is_spent);
+            world.desk(member).flow.exhausted += u64::from(is_exhausted && !is_overdue);
+            let allowed = policy.exhausted == Exhausted::Skip && (is_spent || is_overdue)
                 || world.plan.options.refused == Refused::Skip && reason.starts_with(REFUSED);
             if !allowed {
                 world.wrong(format!("{queue} {offset} is skipped after {attempts} attempts"));

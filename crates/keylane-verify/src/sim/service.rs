@@ -4,15 +4,16 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::time::Instant;
 
-use keylane_source::{EndOffset, Message, QueueId};
+use keylane_source::{EndOffset, Message, QueueId, SeekTo};
 use keylane_testkit::guarantee::{Lane, MemberId};
 
 use super::broker::position;
 use super::plan::{Plan, route, routed_key};
 use super::process::Process;
 use super::random::Random;
-use super::world::{Desk, Item, World};
+use super::world::{Desk, Item, SharedWorld, World};
 use crate::config::{Config, Mode};
 use crate::pipeline::pull::crashes::mark;
 use crate::report::StopReport;
@@ -61,8 +62,7 @@ impl Plan {
         let random = &mut Random::new(seed.rotate_left(23));
         let has_keys = self.options.mode == Mode::KeySharded;
         self.service = Service {
-            // Not with transactions: a change of routing would store outputs twice.
-            changes_routing: random.chance(0.3) && has_keys && !self.has_transactions,
+            changes_routing: random.chance(0.3) && has_keys,
             // Not with batches: their results depend on lanes, and the checkers assign no lane to
             // an unroutable message.
             routing_errors_pass: random.chance(0.5) && self.per_message && !self.has_transactions,
@@ -88,6 +88,7 @@ impl Plan {
         let service = self.service;
         service.changes_routing
             || self.tenancy.changes
+            || self.tenancy.splits
             || (service.routing_errors_pass && self.routes)
     }
 
@@ -115,6 +116,12 @@ impl Plan {
 }
 
 impl World {
+    /// Returns whether a list of this queue can contradict a process's routing. With one routing,
+    /// that takes a message that was given up behind one that an orderly listener had not committed.
+    pub(super) fn may_seem_rerouted(&self, queue: QueueId) -> bool {
+        self.plan.has_several_routings() || self.given_up_out_of_order.contains(&queue)
+    }
+
     pub(super) fn stops_at_withdrawal(&mut self) -> bool {
         self.plan.service.stops_at_withdrawals && self.fault(0.3)
     }
@@ -165,6 +172,25 @@ impl World {
 }
 
 impl Process {
+    /// Once the faults have ended, seeks each queue that waits because of a change of routing. Until
+    /// then, only a process with the former routing can continue it, and no output may repeat.
+    pub(super) fn accept_duplicates(&mut self, world: &SharedWorld, now: Instant) {
+        let queues = self.source_loop.queues().iter();
+        let refused: Vec<_> =
+            queues.filter_map(|queue| Some((queue.id, queue.refusal()?))).collect();
+        for (queue, watermark) in refused {
+            let mut world = world.lock();
+            if !(world.plan.has_transactions && world.plan.service.changes_routing) {
+                world.wrong(format!("{queue} waits, although a replay would repeat no output"));
+            }
+            let is_calm = world.calm;
+            drop(world);
+            if is_calm {
+                _ = self.source_loop.seek(queue, SeekTo::Position(watermark.into()), now);
+            }
+        }
+    }
+
     /// Checks that redeliveries do not starve new messages.
     pub(super) fn check_starvation(&self, world: &mut World) {
         for cell in self.source_loop.shards().iter() {

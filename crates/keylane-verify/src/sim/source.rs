@@ -23,9 +23,11 @@ mod look_up;
 mod news;
 mod progress;
 mod restarts;
+mod scans;
 
 use self::look_up::look_up;
 pub(super) use self::news::News;
+pub(crate) use self::scans::expect_scan;
 
 /// The largest factor by which a fetch exceeds its limits.
 pub(super) const HUGE: usize = 4;
@@ -56,6 +58,8 @@ struct Reading {
     from: u64,
     next: Option<u64>,
     run: Run,
+    /// Whether the last seek has begun a [scan](scans).
+    is_scanned: bool,
     paused: bool,
     /// Whether a fetch was in flight when the queue was paused, and may still arrive.
     under_way: bool,
@@ -219,6 +223,7 @@ impl SimSource {
             from: 0,
             next: None,
             run: Run::Ended,
+            is_scanned: false,
             paused: false,
             under_way: false,
             held: false,
@@ -283,7 +288,7 @@ impl SimSource {
                 }
                 return Some(SourceEvent::reset(queue, cause));
             }
-            let epoch = world.current(self.member, queue);
+            let epoch = world.current(self.member, queue).filter(|_| !reading.is_scanned);
             if let Some(assignment) =
                 epoch.filter(|assignment| !world.is_outsider(queue, *assignment))
             {
@@ -318,7 +323,9 @@ impl SimSource {
             reading.run = Run::Fetched;
         }
         let fetch = Fetch::new(queue, messages, position(at), end);
-        self.note_fetch(world, &fetch);
+        if !reading.is_scanned {
+            self.note_fetch(world, &fetch);
+        }
         Some(SourceEvent::Fetched(fetch))
     }
 

@@ -35,6 +35,9 @@ pub(super) struct Tenancy {
     /// Whether the processes alternate between two tenant functions, so that a new owner often
     /// finds metadata that was written with the other function.
     alternates: bool,
+    /// Whether every second process gives a few keys to another tenant, and
+    /// declares the same version.
+    pub(super) splits: bool,
     /// Most keys of one tenant fail until the faults end, and only restarts cause redeliveries.
     is_down: bool,
     limits: Limits,
@@ -80,7 +83,8 @@ impl Tenancy {
         if self.fails && member.0 % 2 == 1 && offset % 29 == 9 {
             return None;
         }
-        let guest = u64::from(self.mixes && offset % 41 == 3);
+        let is_split = self.splits && member.0 % 2 == 1 && number(message) % 11 == 6;
+        let guest = u64::from(is_split || (self.mixes && offset % 41 == 3));
         Some((number(message) + guest + u64::from(self.version(member)?)) % self.tenants)
     }
 }
@@ -122,6 +126,7 @@ impl Plan {
             // Not with transactions: a change of routing would store outputs twice.
             changes: random.chance(0.2) && !self.has_transactions,
             alternates: false,
+            splits: false,
             is_down: random.chance(0.4),
             limits,
             holds: random.chance(0.3),
@@ -147,6 +152,10 @@ impl Plan {
                 // metadata lists individual keys instead of the tenant.
                 self.service.changes_routing = false;
                 (self.tenancy.tenants, self.queues) = (self.tenancy.tenants.min(3), 1);
+            } else if Random::new(seed ^ 0x5B17).chance(0.4) && !self.has_transactions {
+                self.tenancy.splits = true;
+                self.service.changes_routing = false;
+                self.tenancy.tenants = self.tenancy.tenants.min(3);
             }
         }
         self

@@ -60,6 +60,7 @@ pub(super) struct World {
     pub(super) outputs: Outputs,
     pub(super) crashes: super::crashes::CrashNotes,
     pub(super) deliveries: super::tenants::Deliveries,
+    pub(super) given_up_out_of_order: BTreeSet<QueueId>,
     /// The wakers of sleeping futures, with their deadlines. `None` means the end of the faults.
     pub(super) sleepers: Vec<(Option<Instant>, Waker)>,
     pub(super) violation: Option<String>,
@@ -194,6 +195,7 @@ impl World {
             outputs: Outputs::default(),
             crashes: super::crashes::CrashNotes::default(),
             deliveries: HashMap::new(),
+            given_up_out_of_order: BTreeSet::new(),
             sleepers: Vec::new(),
             violation: None,
             produced: 0,
@@ -404,6 +406,8 @@ impl World {
         }
         if outcome == Outcome::Done {
             self.desk(member).handover.note_finished(item);
+        } else if call.is_none() {
+            self.note_given_up(member, item);
         }
         let Some(assignment) = self.assignment(member, epoch) else { return };
         let epoch = assignment.epoch;

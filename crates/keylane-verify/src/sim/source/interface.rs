@@ -16,6 +16,8 @@ use crate::sim::broker::position;
 use crate::sim::world::Assignment;
 
 impl Source for SimSource {
+    fn prepare(&mut self, _: &keylane_source::Preparation) {}
+
     fn poll(
         &mut self,
         limits: FetchLimits,
@@ -90,6 +92,9 @@ impl Source for SimSource {
     fn seek(&mut self, queue: QueueId, to: SeekTo) {
         let shared = Arc::clone(&self.world);
         let world = &mut *shared.lock();
+        if self.begin_scan(world, queue, to) {
+            return;
+        }
         self.announce_restart(world, queue, to);
         let Some(reading) = self.readings.get_mut(&queue) else {
             // The queue is already lost, and the engine is about to learn that.

@@ -14,8 +14,7 @@ impl SimSource {
         // A failed read or an eviction can end the epoch and start the next one within one step.
         let has_fetched = self.readings.get(&queue).is_some_and(|it| it.run == Run::Fetched);
         let refetch = (has_fetched && world.plan.options.parks()).then_some(None);
-        let (Some(seek), SeekTo::Position(position)) =
-            (self.restarts.remove(&queue).or(refetch), to)
+        let (Some(_), SeekTo::Position(position)) = (self.restarts.remove(&queue).or(refetch), to)
         else {
             return;
         };
@@ -23,9 +22,6 @@ impl SimSource {
             return;
         };
         (reading.run, reading.found) = (Run::Ended, Found::Unknown);
-        if seek.is_some() {
-            world.forget_stored_outputs(queue);
-        }
         if let Some(assignment) =
             world.current(self.member, queue).filter(|it| !world.is_outsider(queue, *it))
         {

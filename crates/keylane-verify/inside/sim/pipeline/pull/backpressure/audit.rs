@@ -13,6 +13,10 @@ impl Backpressure {
 }
 
 impl Account {
+    pub(crate) fn output_bytes(&self) -> usize {
+        self.output_bytes
+    }
+
     /// Returns the bytes that index up to `messages_max` of the spilled messages.
     pub(crate) fn spill_index(&self, messages_max: usize) -> usize {
         let spilled = self.parked.spilled.messages;

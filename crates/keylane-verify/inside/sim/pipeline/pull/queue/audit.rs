@@ -73,6 +73,11 @@ impl Queue {
         Some(self.reading()?.restart.as_ref()?.seek)
     }
 
+    /// Returns the committed offset, if the queue has refused the stored list.
+    pub(crate) fn refusal(&self) -> Option<Watermark> {
+        self.refused_at()
+    }
+
     /// Returns whether the source thread or a shard has seen the epoch's lease expire.
     pub(crate) fn has_expired_lease(&self) -> bool {
         let has_expired = self.epoch().is_some_and(|epoch| epoch.phase() == Phase::Expired);

@@ -55,17 +55,18 @@ impl SourceLoop {
     /// excess, because the budget never refuses three things: outputs, the first message of a newly
     /// assigned queue, and a key's next messages from the spill file.
     fn audit_bytes(&self) -> Audited {
-        let (bytes, max) = (self.backpressure.total().bytes, self.config.in_flight_bytes_max);
-        let mut outputs = self.queues.iter().filter_map(Queue::epoch).map(|epoch| &epoch.outputs);
-        let has_outputs = outputs.any(|outputs| outputs.is_transactional() || outputs.bytes() > 0);
+        let outputs = self.queues.iter().filter_map(Queue::reading);
+        let outputs: usize = outputs.map(|reading| reading.account.output_bytes()).sum();
+        let bytes = self.backpressure.total().bytes - outputs;
+        let max = self.config.in_flight_bytes_max;
         // Spilling can raise the bytes in flight. If a message counted against `in_flight_max`, its
         // part of the index is added only when it is spilled. G5 allows the index of one window.
         let index = self.queues.iter().map(|queue| queue.spill_index(self.config.in_flight_max));
         let index: usize = index.sum();
         let most = max + 400 + self.config.spill.as_ref().map_or(0, |_| max / 4 + index);
         ensure!(
-            bytes <= most || has_outputs || self.stopping.is_some(),
-            "{bytes} bytes in flight, {most} allowed"
+            bytes <= most || self.stopping.is_some(),
+            "{bytes} bytes in flight besides outputs, {most} allowed"
         );
         Ok(())
     }
