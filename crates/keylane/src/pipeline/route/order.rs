@@ -106,7 +106,7 @@ impl Order {
                 Self::QueueLocked(QueueShards { pool, config, has_sink, factory, flow })
             }
             (Mode::Concurrent, _) => Self::Concurrent,
-            (Mode::KeySharded | Mode::QueueLocked, _) => Self::KeySharded(Keys::new(config)),
+            (Mode::KeySharded | Mode::QueueLocked, _) => Self::KeySharded(Keys::new(config, factory.one_lane)),
         }
     }
 
@@ -114,6 +114,11 @@ impl Order {
     /// `newest_per_key` can supersede a message behind a failing one.
     pub(crate) fn finishes_keys_in_order(&self) -> bool {
         matches!(self, Self::KeySharded(keys) if keys.finishes_in_order)
+    }
+
+    /// Returns whether an orderly listener gets the messages by key. It has no outputs.
+    pub(crate) fn is_orderly_by_key(&self) -> bool {
+        matches!(self, Self::KeySharded(keys) if keys.has_orderly_listener)
     }
 
     /// Runs `route_by` on this pool from now on, as long as the pool exists.

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use keylane_source::{Fetch, SeekTo, SourceError, Watermark};
 
-use self::refusal::Refusal;
+use self::refusal::{Refusal, has_exactly_once_outputs};
 use self::scan::Scan;
 use super::carry::Suspended;
 use super::{Queue, State};
@@ -95,7 +95,7 @@ impl Queue {
         metadata: String,
         cx: &mut StepContext<'_>,
     ) {
-        let is_exactly_once = cx.source.transactions().is_some();
+        let is_exactly_once = has_exactly_once_outputs(cx);
         // The crash mark is no part of the list of finished messages.
         let (list, _) = split(&metadata);
         let (ahead, trail) = match self.commits.take_over(

@@ -37,6 +37,7 @@ pub(crate) struct Keys {
     default_order: Option<Arc<dyn DefaultOrder>>,
     no_key_is_explicit: bool,
     pub(super) finishes_in_order: bool,
+    pub(super) has_orderly_listener: bool,
     /// The queue that is being routed.
     queue: Option<CurrentQueue>,
     /// Whether no function applies to that queue, cached so that the fast path needs one test.
@@ -63,7 +64,7 @@ enum Hash {
 }
 
 impl Keys {
-    pub(super) fn new(config: &Config) -> Self {
+    pub(super) fn new(config: &Config, has_orderly_listener: bool) -> Self {
         let hash =
             config.hasher.clone().map_or_else(|| Hash::Random(RandomState::new()), Hash::Given);
         let shards = config.shards as u64;
@@ -82,6 +83,7 @@ impl Keys {
             default_order: config.default_order.clone(),
             no_key_is_explicit: config.no_key_is_explicit,
             finishes_in_order: config.newest_per_key.is_none(),
+            has_orderly_listener,
             queue: None,
             is_plain,
             tenants,

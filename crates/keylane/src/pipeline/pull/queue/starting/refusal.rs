@@ -21,6 +21,10 @@ pub(super) struct Refusal {
     seek: Option<SeekTo>,
 }
 
+pub(super) fn has_exactly_once_outputs(cx: &mut StepContext<'_>) -> bool {
+    cx.source.transactions().is_some() && !cx.order.is_orderly_by_key()
+}
+
 fn describe(queue: QueueId, watermark: Watermark) -> String {
     format!(
         "the routing has changed while its commit lists finished messages, and repeating them would \
@@ -50,7 +54,7 @@ impl Queue {
         cx: &mut StepContext<'_>,
     ) -> bool {
         let is_rerouted = matches!(cause, Withdrawn::Rerouted | Withdrawn::OutOfOrder(_));
-        if !is_rerouted || cx.source.transactions().is_none() {
+        if !is_rerouted || !has_exactly_once_outputs(cx) {
             return false;
         }
         self.commits.record_contradiction();
