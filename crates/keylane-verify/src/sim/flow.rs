@@ -130,7 +130,8 @@ impl World {
     /// wait begins.
     pub(super) fn is_overdue(&mut self, member: MemberId, has_attempts: bool) -> bool {
         let now = self.now - self.start;
-        let applies = self.plan.options.flow.breaker().is_some_and(|it| it.open_time_max.is_none());
+        let applies =
+            self.plan.options.flow.breaker().is_some_and(|breaker| breaker.open_time_max.is_none());
         let Some(waits) = &mut self.desk(member).flow.waits else { return false };
         let is_overdue = applies && waits.allows(Duration::ZERO, now + SKEW);
         if is_overdue && has_attempts {
