@@ -10,7 +10,7 @@ mod order;
 mod rules;
 
 /// The properties by which a producer has selected the queue, in order of precedence.
-const SHARDING_PROPERTIES: [&str; 3] = [SHARDING_KEY, GO_SHARDING_KEY, LITE_TOPIC];
+pub(crate) const SHARDING_PROPERTIES: [&str; 3] = [SHARDING_KEY, GO_SHARDING_KEY, LITE_TOPIC];
 
 /// Where a message's key comes from.
 ///

@@ -22,6 +22,7 @@ use keylane_source::{
 use self::dispatcher::{Action, Dispatcher};
 use self::rejections::Rejections;
 use crate::channel::receive;
+use crate::key::KeyRules;
 use crate::wire::reply;
 use crate::{Client, Durability, Error, Route};
 
@@ -37,6 +38,7 @@ const OUTPUT_MAX: usize = (4 << 20) - (32 << 10);
 /// The source thread's handle to the thread that sends outputs.
 pub(crate) struct Outputs {
     client: Client,
+    keys: KeyRules,
     rejections: Arc<Rejections>,
     /// The thread's inbox, once it runs.
     inbox: Option<Sender<Input>>,
@@ -68,10 +70,10 @@ impl Reporter {
 
 impl Outputs {
     /// `client` must not be the member's own.
-    pub(crate) fn new(client: Client, waker: SourceWaker) -> Self {
+    pub(crate) fn new(client: Client, keys: KeyRules, waker: SourceWaker) -> Self {
         let (sender, results) = unbounded();
         let reporter = Reporter { results: sender, waker };
-        Self { client, rejections: Arc::default(), inbox: None, reporter, results }
+        Self { client, keys, rejections: Arc::default(), inbox: None, reporter, results }
     }
 
     pub(crate) fn take_results(&self, events: &mut Vec<SourceEvent>) {
@@ -94,7 +96,7 @@ impl Outputs {
         }
         let (inbox, inputs) = unbounded();
         let worker = Worker {
-            dispatcher: Dispatcher::new(Arc::clone(&self.rejections)),
+            dispatcher: Dispatcher::new(Arc::clone(&self.rejections), self.keys.clone()),
             inbox: inbox.clone(),
             reporter: self.reporter.clone(),
         };

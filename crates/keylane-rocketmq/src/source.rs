@@ -190,7 +190,8 @@ impl RocketMqSource {
             errors: VecDeque::new(),
             closing: false,
         };
-        let outputs = Box::new(Outputs::new(member.client.sibling(), member.source_waker()));
+        let keys = member.config.keys.clone();
+        let outputs = Box::new(Outputs::new(member.client.sibling(), keys, member.source_waker()));
         Ok(Self { member: Box::new(member), handover: None, order, queue_keys, filters, outputs })
     }
 

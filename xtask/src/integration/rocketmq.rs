@@ -31,6 +31,7 @@ const USUAL: Selection = &[
     "outputs::real_broker_with",
     COPIES,
     OUTPUTS,
+    BATCHES,
     METADATA,
 ];
 
@@ -44,11 +45,13 @@ const TOPOLOGY: Selection = &[
     HANDOVER,
     COPIES,
     OUTPUTS,
+    BATCHES,
     METADATA,
 ];
 /// Tests of dead letters and redrives, for topics of every message type.
 const COPIES: &str = "copies::real_broker";
 const OUTPUTS: &str = "outputs::real_broker_stores";
+const BATCHES: &str = "outputs::batches::real_broker";
 const METADATA: &str = "state_topic::real_broker";
 const HANDOVER: &str = "engine::handover::";
 
@@ -70,6 +73,7 @@ const PROXY_SAMPLE: Selection = &[
     HANDOVER,
     COPIES,
     OUTPUTS,
+    BATCHES,
     METADATA,
 ];
 

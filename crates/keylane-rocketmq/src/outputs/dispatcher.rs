@@ -10,12 +10,14 @@ use std::time::Instant;
 
 use keylane_source::{Output, OutputBatch, QueueId, SourceError, Unsent};
 
+use super::encode::InputOrder;
 use super::lane::{Lane, Part};
 use super::rejections::{Rejection, Rejections};
 use super::topic::{Refusal, Topic, select};
 use crate::dead_letter::Undurable;
+use crate::key::KeyRules;
 use crate::wire::request::Request;
-use crate::{Durability, Error, Route};
+use crate::{Durability, Error, KeyFrom, Route};
 
 #[cfg(test)]
 mod tests;
@@ -40,6 +42,8 @@ pub(super) struct Dispatcher {
     batches: Batches,
     undurable: Undurable,
     rejections: Arc<Rejections>,
+    /// The rules by which the consumed messages have got their keys.
+    keys: KeyRules,
 }
 
 /// The batches in progress, by the queue of their messages.
@@ -75,7 +79,7 @@ impl Batches {
 }
 
 impl Dispatcher {
-    pub(super) fn new(rejections: Arc<Rejections>) -> Self {
+    pub(super) fn new(rejections: Arc<Rejections>, keys: KeyRules) -> Self {
         Self {
             topics: HashMap::new(),
             unrouted: HashMap::new(),
@@ -83,15 +87,20 @@ impl Dispatcher {
             batches: Batches::default(),
             undurable: Undurable::default(),
             rejections,
+            keys,
         }
     }
 
     pub(super) fn accept(&mut self, batch: OutputBatch, now: Instant) {
         let OutputBatch { queue: source, outputs, deadline, .. } = batch;
+        let order = match self.keys.of(source.topic()) {
+            KeyFrom::ShardingKey => InputOrder::ByQueue,
+            _ => InputOrder::ByKey,
+        };
         let by_topic = group_by_topic(outputs);
         self.batches.progress(source).open_parts += by_topic.len();
         for (name, outputs) in by_topic {
-            let part = Part { source, deadline, outputs };
+            let part = Part { source, order, deadline, outputs };
             let topic = self.topics.entry(name.clone()).or_insert_with(|| Topic::new(now));
             topic.record_use(now);
             if let Some(route) = topic.route() {
@@ -105,21 +114,26 @@ impl Dispatcher {
 
     /// Splits a topic's part into one for each destination queue.
     fn distribute(&mut self, name: &str, route: &Route, part: Part, now: Instant) {
-        let Part { source, deadline, outputs } = part;
+        let Part { source, order, deadline, outputs } = part;
         let queues = route.selectable();
         let source_name = source.to_string();
         let mut by_queue = vec![VecDeque::new(); queues.len()];
         let mut unplaced = VecDeque::new();
         let mut highest = 0;
         for (index, output) in outputs {
-            let queue = select(&output, &source_name, queues.len());
+            let queue = select(&output, &source_name, order, queues.len());
             highest = highest.max(queue);
             by_queue.get_mut(queue).unwrap_or(&mut unplaced).push_back((index, output));
         }
         for (queue, outputs) in queues.iter().zip(by_queue) {
             if !outputs.is_empty() {
                 self.batches.progress(source).open_parts += 1;
-                self.lanes.entry(*queue).or_default().push(Part { source, deadline, outputs });
+                self.lanes.entry(*queue).or_default().push(Part {
+                    source,
+                    order,
+                    deadline,
+                    outputs,
+                });
             }
         }
         if unplaced.is_empty() {
@@ -136,7 +150,7 @@ impl Dispatcher {
                 error = format!("send outputs to {name}: it has no writable queue {highest}");
             }
         }
-        let part = Part { source, deadline, outputs: unplaced };
+        let part = Part { source, order, deadline, outputs: unplaced };
         self.batches.fail([part], &Error::unreachable(error), false);
     }
 

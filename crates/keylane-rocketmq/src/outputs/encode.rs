@@ -9,6 +9,7 @@ use crate::batch::{Feature, PROPERTIES_MAX, lacks_keys};
 use crate::client::now_ms;
 use crate::config::{RETRY_PREFIX, TOPIC_MAX, check_name};
 use crate::dead_letter::REASON;
+use crate::key::SHARDING_PROPERTIES;
 use crate::source::fetch::decode::{FLAG, MESSAGE_ID};
 use crate::wire::message::put_inner;
 use crate::wire::properties::{
@@ -25,9 +26,24 @@ fn key(output: &Output) -> Option<&[u8]> {
     own.or_else(|| output.headers().get(SHARDING_KEY).flatten()).filter(|key| !key.is_empty())
 }
 
+/// How the consumed messages that have only `KEYS` are ordered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum InputOrder {
+    ByQueue,
+    ByKey,
+}
+
 /// Returns the text by which the output's queue is selected.
-pub(super) fn sharding_key(output: &Output) -> Option<&str> {
-    str::from_utf8(key(output)?).ok()
+///
+/// The exact copy of a message that is ordered by its queue has none. Its key is only `KEYS`, which
+/// may differ for each message of an entity.
+pub(super) fn sharding_key(output: &Output, order: InputOrder) -> Option<&str> {
+    let key = key(output)?;
+    let header = |name| output.headers().get(name).flatten();
+    let is_copy = output.timestamp_ms().is_some()
+        && header(KEYS) == Some(key)
+        && SHARDING_PROPERTIES.iter().all(|name| header(name).is_none());
+    if is_copy && order == InputOrder::ByQueue { None } else { str::from_utf8(key).ok() }
 }
 
 /// Returns the value of `KEYS`, by which a compaction topic keeps messages: the header, or else the
@@ -45,7 +61,10 @@ pub(super) fn is_keyless(output: &Output) -> bool {
 
 /// Returns the properties of the output's message. Headers that describe the delivery of another
 /// message are left out, because a listener may have copied all headers of its own.
-fn properties(output: &Output) -> impl Iterator<Item = (&[u8], &[u8])> {
+fn properties<'a>(
+    output: &'a Output,
+    sharding_key: Option<&'a [u8]>,
+) -> impl Iterator<Item = (&'a [u8], &'a [u8])> {
     let is_letter =
         || [DeadLetter::REASON, REASON].iter().any(|name| output.headers().get(name).is_some());
     let is_left_out = move |name: &[u8]| match str::from_utf8(name) {
@@ -56,7 +75,7 @@ fn properties(output: &Output) -> impl Iterator<Item = (&[u8], &[u8])> {
         Ok(RETRY_TOPIC | ORIGIN_ID) => !is_letter(),
         _ => name.starts_with(b"TIMER_") || name.starts_with(b"INNER_"),
     };
-    let own = [(SHARDING_KEY.as_bytes(), key(output)), (KEYS.as_bytes(), keys(output))];
+    let own = [(SHARDING_KEY.as_bytes(), sharding_key), (KEYS.as_bytes(), keys(output))];
     let headers = output.headers().iter().filter(move |(name, _)| !is_left_out(name));
     let all = own.into_iter().chain(headers);
     all.filter_map(|(name, value)| Some((name, value.filter(|value| !value.is_empty())?)))
@@ -95,7 +114,7 @@ pub(super) fn check(output: &Output) -> Result<(), String> {
     }
     let is_text = |bytes| str::from_utf8(bytes).is_ok_and(is_plain);
     let mut length = 0;
-    for (name, value) in properties(output) {
+    for (name, value) in properties(output, key(output)) {
         if !is_text(name) || !is_text(value) {
             return Err(format!(
                 "the key and the headers of an output for {topic} must be UTF-8, without U+0001 \
@@ -119,9 +138,9 @@ pub(super) fn stored_size(output: &Output) -> usize {
 }
 
 /// Appends an output that has passed the [check] to the body of a batch. `scratch` is overwritten.
-pub(super) fn put(body: &mut Vec<u8>, output: &Output, scratch: &mut Vec<u8>) {
+pub(super) fn put(body: &mut Vec<u8>, output: &Output, order: InputOrder, scratch: &mut Vec<u8>) {
     scratch.clear();
-    for (name, value) in properties(output) {
+    for (name, value) in properties(output, sharding_key(output, order).map(str::as_bytes)) {
         scratch.put_slice(name);
         scratch.put_u8(AFTER_NAME);
         scratch.put_slice(value);
@@ -131,12 +150,14 @@ pub(super) fn put(body: &mut Vec<u8>, output: &Output, scratch: &mut Vec<u8>) {
         .expect("the engine has checked its size");
 }
 
-/// Returns an output that has passed the [check] as a message for a single send.
+/// Returns a keyless output that has passed the [check] as a message for a single send.
 pub(super) fn outgoing(output: &Output) -> Outgoing {
     let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
     Outgoing {
         body: output.payload().unwrap_or_default().to_vec().into(),
-        properties: properties(output).map(|(name, value)| (text(name), text(value))).collect(),
+        properties: properties(output, key(output))
+            .map(|(name, value)| (text(name), text(value)))
+            .collect(),
         flag: flag(output),
     }
 }

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use keylane_source::{Output, QueueId};
 
-use super::encode;
+use super::encode::{self, InputOrder};
 use super::topic::{Style, Topic};
 use crate::client::{PRODUCER_GROUP, now_ms};
 use crate::wire::properties::{LITE_TOPIC, SHARDING_KEY};
@@ -30,6 +30,7 @@ pub(super) const SETTLE_TIME: Duration = Duration::from_secs(1);
 pub(super) struct Part {
     /// The queue of the messages that have produced the batch.
     pub(super) source: QueueId,
+    pub(super) order: InputOrder,
     pub(super) deadline: Option<Instant>,
     pub(super) outputs: VecDeque<(usize, Output)>,
 }
@@ -102,10 +103,10 @@ impl Lane {
         }
         let bytes_max = if self.doubt == Doubt::None { topic.request_bytes_max() } else { 0 };
         let first = &self.parts[0];
-        let key = encode::sharding_key(&first.outputs[0].1);
+        let key = encode::sharding_key(&first.outputs[0].1, first.order);
         let fits = |part: &Part, output: &Output| {
             style != Style::OneKey
-                || (part.source == first.source && encode::sharding_key(output) == key)
+                || (part.source == first.source && encode::sharding_key(output, part.order) == key)
         };
         let mut body = Vec::new();
         let mut scratch = Vec::new();
@@ -119,7 +120,7 @@ impl Lane {
                 if count > 0 && !joins() {
                     break 'parts;
                 }
-                encode::put(&mut body, output, &mut scratch);
+                encode::put(&mut body, output, part.order, &mut scratch);
                 count += 1;
                 deadline = deadline.into_iter().chain(part.deadline).min();
             }

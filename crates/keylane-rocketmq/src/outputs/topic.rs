@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use keylane_source::Output;
 
-use super::encode;
+use super::encode::{self, InputOrder};
 use super::rejections::{GRACE, Rejection};
 use crate::client::ROUTE_AGE_MAX;
 use crate::wire::code::response;
@@ -209,9 +209,9 @@ fn expected_type(refusal: &str) -> Option<&str> {
 
 /// Returns the index of an output's queue among the `queues` that producers select from. Outputs
 /// without a key keep the order of `source`, the name of their messages' queue.
-pub(super) fn select(output: &Output, source: &str, queues: usize) -> usize {
+pub(super) fn select(output: &Output, source: &str, order: InputOrder, queues: usize) -> usize {
     match output.partition() {
         Some(partition) => partition as usize,
-        None => Route::index_for(encode::sharding_key(output).unwrap_or(source), queues),
+        None => Route::index_for(encode::sharding_key(output, order).unwrap_or(source), queues),
     }
 }

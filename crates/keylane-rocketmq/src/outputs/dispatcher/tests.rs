@@ -46,7 +46,7 @@ fn payloads(mut body: &[u8]) -> Vec<&str> {
 
 impl Rig {
     fn new() -> Self {
-        let dispatcher = Dispatcher::new(Arc::default());
+        let dispatcher = Dispatcher::new(Arc::default(), KeyRules::default());
         Self { dispatcher, now: Instant::now(), header: String::new() }
     }
 

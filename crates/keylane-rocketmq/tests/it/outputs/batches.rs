@@ -5,6 +5,7 @@ use std::collections::HashSet;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use keylane::StartFrom;
+use keylane_rocketmq::KeyFrom;
 
 use super::*;
 use crate::copies::topic_with;
@@ -153,6 +154,38 @@ fn keyless_outputs_keep_the_order_of_their_queue_and_are_batched() {
 }
 
 #[test]
+fn a_copy_is_ordered_as_its_message_was() {
+    for (rule, property, is_sharded) in [
+        (KeyFrom::ShardingKey, "KEYS", false),
+        (KeyFrom::ShardingKey, SHARDING_KEY, true),
+        (KeyFrom::Keys, "KEYS", true),
+    ] {
+        let cluster = cluster(1);
+        cluster.topic("a", "out", 8);
+        for n in 0..40 {
+            cluster.put("a", "t", 0, Put::new(n.to_string()).with(property, &format!("key-{n}")));
+        }
+        let consumer = start(config(&cluster).key(rule), |message| Output::copy_of("out", message));
+        until_true("all are committed", || cluster.committed("a", "g", "t", 0) == Some(40));
+        consumer.stop(STOP).unwrap();
+        let client = Client::new([&cluster.name_server]).unwrap();
+        let route = client.route("out").unwrap();
+        let all = read_all(&client, "out");
+        assert_eq!(all.len(), 40);
+        for (index, message) in all.iter().enumerate() {
+            let key = format!("key-{}", number(message));
+            assert_eq!(message.headers().text("KEYS"), Some(&*key));
+            assert_eq!(message.headers().text(SHARDING_KEY), is_sharded.then_some(&*key));
+            if is_sharded {
+                assert_eq!(Some(message.queue()), route.queue_for(&key));
+            } else {
+                assert_eq!((message.queue(), number(message)), (all[0].queue(), index));
+            }
+        }
+    }
+}
+
+#[test]
 fn send_batch_refuses_what_a_broker_would_ignore() {
     let cluster = cluster(1);
     cluster.topic("a", "compacted", 1);
@@ -269,7 +302,7 @@ fn real_broker_stores_copies_of_delayed_messages_with_own_ids_but_no_delayed_out
         };
         let output = |part| {
             let payload = format!("{} {part}", number(message));
-            copy(message, to).with_payload(payload).with_headers(given.clone())
+            Output::copy_of(to, message).with_payload(payload).with_headers(given.clone())
         };
         Outcome::DoneWith((0..3).map(output).collect())
     });
