@@ -144,6 +144,19 @@ impl RocketMqTopics {
         Ok(())
     }
 
+    /// Returns whether the group has an offset in one of these queues. A broker may refuse the
+    /// request for a group that does not exist.
+    fn has_offsets(&self, group: &str, queues: &[QueueId]) -> Result<bool, Error> {
+        for queue in queues {
+            match self.client.committed(group, *queue) {
+                Ok(Some(_)) => return Ok(true),
+                Err(error) if error.code().is_none() => return Err(error),
+                Ok(None) | Err(_) => {}
+            }
+        }
+        Ok(false)
+    }
+
     fn pull(&self, queue: QueueId, from: Position, gaps: Gaps) -> Result<Fetch, Error> {
         let everything = Filter::Expression("*".to_owned()).subscription(queue.topic(), 0);
         let request = request::pull(Pull {
@@ -278,6 +291,10 @@ impl TopicClient for RocketMqTopics {
                     return Err(to_source_error(error));
                 }
             }
+        }
+        // For each subscriber, 5.3.3 lists the topic's name instead of the group's.
+        if groups.contains(topic) && !self.has_offsets(topic, route.readable())? {
+            groups.remove(topic);
         }
         let is_built_in = |group: &str| group == TOOLS_GROUP || group.starts_with("CID_RMQ_SYS_");
         Ok(groups.into_iter().filter(|group| !is_built_in(group)).collect())

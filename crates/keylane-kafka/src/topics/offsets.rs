@@ -9,7 +9,7 @@ use keylane_source::{
 };
 
 use super::{LIMITS, LOOKUP_TIMEOUT, fatal};
-use crate::{KafkaSource, KafkaSourceBuilder};
+use crate::{KafkaSource, KafkaSourceBuilder, acl};
 
 /// A source with fixed partitions that never seeks, so it fetches nothing.
 pub(super) struct GroupOffsets {
@@ -72,6 +72,13 @@ impl GroupOffsets {
                 }
             }
             polled.or_else(|error| if error.is_fatal() { Err(error) } else { Ok(()) })?;
+            // A denied group has no coordinator, so its requests would only time out.
+            if let SourceStatus::Trouble(cause) = self.source.status() {
+                let error = SourceError::retryable(format!("{operation}: {cause}"));
+                if acl::is_named_by(&error) {
+                    return Err(error);
+                }
+            }
         }
         let cause = match self.source.status() {
             SourceStatus::Trouble(cause) => format!(": {cause}"),

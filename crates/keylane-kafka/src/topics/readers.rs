@@ -29,8 +29,10 @@ impl KafkaTopics {
             Ok(queues.iter().any(|queue| offsets.committed(*queue).is_some()))
         };
         // A broker leaves the groups that a login may not describe out of its list, without an error.
-        if has_offsets(ANY_GROUP).is_err_and(|error| acl::is_named_by(&error)) {
-            return Err(denied("*"));
+        match has_offsets(ANY_GROUP) {
+            Ok(_) => {}
+            Err(error) if acl::is_named_by(&error) => return Err(denied("*")),
+            Err(error) => return Err(super::fatal(error)),
         }
         let list =
             crate::inspect::all_groups(&member(ANY_GROUP).assign([(topic, 0)]), LOOKUP_TIMEOUT)?;
@@ -42,7 +44,10 @@ impl KafkaTopics {
         let others: Vec<_> = others.iter().map(|group| group.name()).collect();
         for groups in others.chunks(LOOKUPS_AT_ONCE) {
             let results: Vec<Result<_, SourceError>> = thread::scope(|scope| {
-                let spawn = |&group| scope.spawn(move || has_offsets(group));
+                // Among many lookups, one can time out on a busy machine, so each gets a second try.
+                let spawn = |&group| {
+                    scope.spawn(move || has_offsets(group).or_else(|_| has_offsets(group)))
+                };
                 let lookups: Vec<_> = groups.iter().map(spawn).collect();
                 lookups.into_iter().map(|it| it.join().expect("a lookup does not panic")).collect()
             });

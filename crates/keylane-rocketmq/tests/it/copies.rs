@@ -228,12 +228,19 @@ fn real_broker_names_the_other_group_that_a_redrive_would_reach() {
         return assert!(error.contains("a proxy") && error.contains("--all-groups"), "{error}");
     }
     let _billing = Member::reading(real.config(), real.route.readable());
+    let start = keylane_source::Watermark::new(0).unwrap();
+    let commit = |group: &str| {
+        real.configure_group(&serde_json::json!({"groupName": group}));
+        real.client.commit(group, origin, start).unwrap();
+    };
+    commit(&real.group);
     plan().unwrap();
+    // A group may have the name of its topic.
     let shipping = format!("{}-shipping", real.group);
-    let config = real.config_of(&shipping).subscribe(&real.topic, "*").retries(false);
-    let _shipping = Member::reading(config, real.route.readable());
+    commit(&shipping);
+    commit(&real.topic);
     let error = plan().unwrap_err().to_string();
-    assert!(error.contains(&shipping), "{error}");
+    assert!(error.contains(&format!("{shipping:?}, {:?})", real.topic)), "{error}");
 }
 
 #[test]

@@ -27,6 +27,9 @@ const TESTS: Selection = &[
     "compaction",
     "--skip",
     "a_topic_is_created_once",
+    // This test also looks up the offsets of groups that do not exist yet.
+    "--skip",
+    "a_redrive_is_refused",
 ];
 
 pub(super) fn test() -> Ended<Done> {
