@@ -24,13 +24,18 @@ fn a_stop_that_cannot_finish_the_backlog_levels_until_the_metadata_fits() {
     });
     let small = Arc::new(AtomicUsize::new(0));
     let finished = Arc::clone(&small);
+    let latch = Latch::new();
+    let start = latch.clone();
     let listener = listen::handler(move |message: &Message| {
+        start.pass();
         std::thread::sleep(2 * MS);
         finished.fetch_add(usize::from(is_small(message.offset().get())), SeqCst);
         Outcome::Done
     });
     let builder = Consumer::builder(script.source()).shards(2).tenants(tenants);
-    let consumer = builder.start(listener).unwrap();
+    let consumer = builder.in_flight_max(100_000).start(listener).unwrap();
+    eventually("the backlog", || consumer.metrics().in_flight == MESSAGES);
+    latch.open();
     eventually("the small tenants", || small.load(SeqCst) == 1_001);
     let report = consumer.stop_gracefully(20 * SECOND).unwrap();
     assert_eq!(report.redelivered, 0, "{report}");
