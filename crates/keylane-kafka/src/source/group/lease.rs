@@ -168,7 +168,9 @@ impl Group {
             let is_continuous = !self.membership.take_gap() && self.can_see_heartbeats();
             let event =
                 if is_continuous { SourceEvent::continuous_lease } else { SourceEvent::lease };
-            let leased = cx.queues.iter().filter(|(_, state)| state.phase == Phase::Open);
+            // A revoked partition needs its lease for the outputs of a call that is still running.
+            let is_owned = |phase| matches!(phase, Phase::Open | Phase::Revoking);
+            let leased = cx.queues.iter().filter(|(_, state)| is_owned(state.phase));
             cx.outbox.extend(leased.map(|(queue, _)| event(queue, until)));
         }
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use keylane::{Consumer, ConsumerBuilder, Event, Outcome, listen};
+use keylane::{Consumer, ConsumerBuilder, Event, Outcome, Output, listen};
 use keylane_kafka::{KafkaSource, KafkaSourceBuilder};
 
 use crate::engine::{STOP, Stage};
@@ -35,12 +35,15 @@ impl Handover {
         let (observer, events) = events();
         let applied = Shared::default();
         let may_end = Arc::new(AtomicBool::new(false));
+        let outputs = format!("{}-outputs", stage.broker.topic);
+        stage.broker.create(&outputs, 1, &[]);
         let start = |builder: ConsumerBuilder, may_end: Arc<AtomicBool>| {
             let applied = Arc::clone(&applied);
+            let outputs = outputs.clone();
             let listener = listen::each(move |message, _| {
                 wait_for("the call may end", || may_end.load(Ordering::Relaxed));
                 applied.lock().push((message.queue().index(), message.offset().get()));
-                Ok(Outcome::Done)
+                Ok(Outcome::DoneWith(vec![Output::copy_of(&outputs, message)]))
             });
             builder.start(listener).unwrap()
         };

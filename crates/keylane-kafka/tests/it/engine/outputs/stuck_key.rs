@@ -74,6 +74,42 @@ fn a_failing_key_delays_no_other_output_and_a_restart_repeats_nothing() {
     assert_eq!(*finished.lock(), Vec::from_iter((0..50_000).step_by(10)));
 }
 
+#[test]
+fn a_changed_routing_function_waits_until_a_seek_accepts_the_duplicates() {
+    let Some(flow) = Flow::new("rerouted", Guarantee::ExactlyOnce) else { return };
+    let start = |moved: u64, is_stuck: bool| {
+        let topic = flow.outputs.topic.clone();
+        let listener = listen::handler(move |message: &Message| {
+            let fails = is_stuck && message.offset().get().is_multiple_of(10);
+            if fails { Outcome::Retry } else { copy(message, &topic) }
+        });
+        let builder = Consumer::builder(flow.patient_source().build().unwrap()).shards(2);
+        let builder = builder.route_by(move |message| match message.offset().get() {
+            offset if offset == moved => Ok(Some("other".into())),
+            _ => Ok(message.key_bytes().cloned()),
+        });
+        builder.route_version(1).metadata_by_key(true).start(listener).unwrap()
+    };
+    let mut reader = Member::new(flow.output_reader());
+    // The second member verifies the first one's list of keys, and repeats nothing.
+    for (numbers, outputs) in [(0..20_000, 18_000), (20_000..20_100, 18_090)] {
+        flow.fill(1, numbers);
+        let member = start(u64::MAX, true);
+        expect_outputs(&mut reader, outputs);
+        member.stop(STOP).unwrap();
+    }
+    let changed = start(10_000, false);
+    let waiting = || {
+        let mut problems = changed.health().problems.into_iter();
+        problems.find(|problem| problem.what.contains("outputs twice"))?.queue
+    };
+    until("the partition waits", || waiting().map(drop).ok_or_else(String::new));
+    let offset = keylane::SeekTo::Position(keylane::Position::ZERO);
+    changed.seek(waiting().unwrap(), offset).unwrap();
+    expect_outputs(&mut reader, 18_090 + 20_100);
+    changed.stop(STOP).unwrap();
+}
+
 /// The stuck keys exceed the room in the commit metadata, on which only transactions depend.
 #[test]
 fn thousands_of_refused_outputs_delay_no_other_output_at_least_once() {
