@@ -148,6 +148,8 @@ fn id(index: u32) -> QueueId {
 }
 
 impl Source for Arrivals {
+    fn prepare(&mut self, _: &keylane_source::Preparation) {}
+
     fn poll(
         &mut self,
         limits: FetchLimits,

@@ -362,6 +362,8 @@ impl MemorySource {
 }
 
 impl Source for MemorySource {
+    fn prepare(&mut self, _: &keylane_source::Preparation) {}
+
     fn poll(
         &mut self,
         limits: FetchLimits,

@@ -112,6 +112,8 @@ impl Launch {
     /// and all checks run when the last of those services starts. With
     /// [`start_all`](Self::start_all), it is enough to set `check` for one service.
     ///
+    /// With `start_from = "latest"`, this call blocks for up to 5 s, until the broker has responded.
+    ///
     /// # Errors
     ///
     /// A setting or the rules file is invalid, an address is in use, the source cannot be opened,

@@ -73,6 +73,8 @@ impl Member {
 }
 
 impl Source for Member {
+    fn prepare(&mut self, _: &Preparation) {}
+
     fn poll(
         &mut self,
         limits: FetchLimits,

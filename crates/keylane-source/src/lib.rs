@@ -93,7 +93,8 @@ pub use position::{Offset, Position, Watermark};
 pub use preparation::Preparation;
 pub use queue::QueueId;
 pub use source::{
-    Commit, CommitTag, FetchLimits, SeekTo, Source, SourceStatus, SourceWaker, Traffic,
+    COMMIT_LOOKBACK, Commit, CommitTag, FetchLimits, SeekTo, Source, SourceStatus, SourceWaker,
+    Traffic,
 };
 pub use text_error::TextError;
 pub use topic_client::{TopicClient, read_range};

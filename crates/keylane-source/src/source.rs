@@ -30,12 +30,13 @@ use crate::{
 /// Only methods whose omission is harmless have a default. So a wrapper around another source cannot
 /// forget to forward, for example, its [`locks`](Self::locks).
 pub trait Source: Send {
-    /// Called once while the consumer starts, before the first poll. The default does nothing.
+    /// Called once while the consumer starts, before the first poll.
     ///
     /// If the start position is [`SeekTo::Latest`], the source notes where its queues end now, and
     /// uses those ends in [`settle_start`](Self::settle_start). No message that is sent after the
-    /// consumer's start is then skipped.
-    fn prepare(&mut self, _preparation: &Preparation) {}
+    /// consumer's start is then skipped. A source that reads topics by a pattern omits
+    /// [`own_topics`](Preparation::own_topics).
+    fn prepare(&mut self, preparation: &Preparation);
 
     /// Waits up to `wait` for events, and appends them to `events`.
     ///
@@ -401,3 +402,7 @@ impl fmt::Debug for SourceWaker {
         f.write_str("SourceWaker")
     }
 }
+
+/// How many messages below a commit the engine may read again, to check the commit's metadata.
+#[doc(hidden)]
+pub const COMMIT_LOOKBACK: u64 = 512;

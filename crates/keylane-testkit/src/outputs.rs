@@ -264,6 +264,10 @@ impl<S: Source> Source for Storing<S> {
         self.source.look_up_committed(queue);
     }
 
+    fn prepare(&mut self, preparation: &keylane_source::Preparation) {
+        self.source.prepare(preparation);
+    }
+
     fn settle_start(&mut self, queue: QueueId, start: SeekTo) {
         self.source.settle_start(queue, start);
     }

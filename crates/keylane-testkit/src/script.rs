@@ -114,6 +114,8 @@ impl Caller {
 }
 
 impl Source for ScriptedSource {
+    fn prepare(&mut self, _: &keylane_source::Preparation) {}
+
     fn poll(
         &mut self,
         limits: FetchLimits,

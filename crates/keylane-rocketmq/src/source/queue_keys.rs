@@ -96,7 +96,7 @@ impl Sample {
                 continue;
             }
             self.keyed_by_queue += 1;
-            if let Some(keys) = message.headers().get(KEYS).flatten() {
+            if let Some(keys) = message.headers().first(KEYS).flatten() {
                 self.count(fetch.queue, message.offset(), xxh3_64(keys));
             }
         }

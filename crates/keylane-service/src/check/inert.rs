@@ -11,6 +11,8 @@ use keylane::{Ack, DeadLetter, DeadLetterSink, QueueId, SeekTo};
 pub(crate) struct Inert;
 
 impl Source for Inert {
+    fn prepare(&mut self, _: &keylane::source::Preparation) {}
+
     fn poll(
         &mut self,
         _: FetchLimits,

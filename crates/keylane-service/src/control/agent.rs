@@ -87,7 +87,8 @@ impl Agent {
             if let Some(Err(refusal)) = &verdict {
                 group.gate.set_blocking_error(refusal.clone());
             }
-            return matches!(verdict, Some(Ok(())));
+            let is_late = group.membership.settings.wait_max.is_some_and(|most| waited >= most);
+            return verdict.map_or(is_late, |verdict| verdict.is_ok());
         }
         let Some(error) = link.current_error() else { return false };
         let blocking_error = match group.membership.settings.wait_max {

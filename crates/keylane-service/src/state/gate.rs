@@ -178,9 +178,10 @@ impl Source for Gated {
         // have expired.
         if let (SeekTo::Latest, Some(check)) = (start, &self.offset_check) {
             let deadline = Instant::now() + preparation.timeout;
-            if !matches!(check.wait_until(deadline), Some(Ok(()))) {
-                preparation.timeout = Duration::ZERO;
-            }
+            preparation.timeout = match check.wait_until(deadline) {
+                Some(Ok(())) => deadline.saturating_duration_since(Instant::now()),
+                _ => Duration::ZERO,
+            };
         }
         self.source.prepare(&preparation);
     }

@@ -200,6 +200,8 @@ fn index(offset: u64) -> usize {
 }
 
 impl Source for Connection {
+    fn prepare(&mut self, _: &keylane_source::Preparation) {}
+
     fn poll(
         &mut self,
         limits: FetchLimits,

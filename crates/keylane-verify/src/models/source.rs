@@ -83,6 +83,8 @@ impl ModelSource {
 }
 
 impl Source for ModelSource {
+    fn prepare(&mut self, _: &keylane_source::Preparation) {}
+
     fn poll(
         &mut self,
         limits: FetchLimits,

@@ -13,6 +13,8 @@ use crate::support::{MS, Rig, SECOND, q, threads_match};
 struct Untouched;
 
 impl Source for Untouched {
+    fn prepare(&mut self, _: &keylane::source::Preparation) {}
+
     fn poll(
         &mut self,
         _: FetchLimits,

@@ -159,6 +159,8 @@ struct Bad {
 }
 
 impl Source for Bad {
+    fn prepare(&mut self, _: &keylane::source::Preparation) {}
+
     fn poll(
         &mut self,
         _: FetchLimits,

@@ -108,6 +108,8 @@ impl Queue {
 }
 
 impl Source for Topic {
+    fn prepare(&mut self, _: &keylane_source::Preparation) {}
+
     fn poll(
         &mut self,
         limits: FetchLimits,

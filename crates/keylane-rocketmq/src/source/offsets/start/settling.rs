@@ -171,7 +171,10 @@ impl Settling<'_> {
         let is_new = |stored_ms| stored_ms >= started_ms - CLOCK_MARGIN_MS;
         Ok(match probe(self.client, self.group, queue)? {
             Probed::Bounds(bounds) if bounds.first_stored_ms.is_some_and(is_new) => bounds.begin,
-            Probed::Bounds(bounds) => bounds.end,
+            Probed::Bounds(bounds) => match self.client.search_offset(queue, started_ms) {
+                Err(error) if error.is_denied() => bounds.end,
+                found => found?,
+            },
             Probed::Reset(to) => to,
         })
     }

@@ -331,6 +331,8 @@ fn spoil_message(bug: Bug, message: Message, first_key: Option<&Bytes>) -> Messa
 }
 
 impl Source for BrokenSource {
+    fn prepare(&mut self, _: &Preparation) {}
+
     fn poll(
         &mut self,
         limits: FetchLimits,

@@ -40,6 +40,8 @@ struct Asked {
 }
 
 impl Source for Asked {
+    fn prepare(&mut self, _: &keylane_source::Preparation) {}
+
     fn poll(
         &mut self,
         _: FetchLimits,
