@@ -30,6 +30,8 @@ pub(super) struct FlowNotes {
     /// The count of successes at the process's last step, and the time of that step.
     successes: (u64, Duration),
     waits: Option<Waits>,
+    /// Whether the breaker was open at the start of the process's last step.
+    pub(super) is_breaker_open: bool,
 }
 
 /// Returns whether the run of this seed has flow-control options.
@@ -126,15 +128,16 @@ impl World {
     }
 
     /// Returns whether nothing has succeeded for so long that a message may be given up now, although
-    /// its failures are excused. If it `has_attempts` left, nothing else allows that, so the next
-    /// wait begins.
+    /// its failures are excused. If it `has_attempts` left or the breaker is open, nothing else
+    /// allows that, so the next wait begins.
     pub(super) fn is_overdue(&mut self, member: MemberId, has_attempts: bool) -> bool {
         let now = self.now - self.start;
         let applies =
             self.plan.options.flow.breaker().is_some_and(|breaker| breaker.open_time_max.is_none());
-        let Some(waits) = &mut self.desk(member).flow.waits else { return false };
+        let notes = &mut self.desk(member).flow;
+        let Some(waits) = &mut notes.waits else { return false };
         let is_overdue = applies && waits.allows(Duration::ZERO, now + SKEW);
-        if is_overdue && has_attempts {
+        if is_overdue && (has_attempts || notes.is_breaker_open) {
             waits.record_given_up(now);
         }
         is_overdue

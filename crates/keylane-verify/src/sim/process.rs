@@ -247,6 +247,7 @@ impl Process {
     pub(super) fn step(&mut self, actor: Actor) {
         let breaker = self.open_breaker();
         self.world.lock().note_successes(self.member, self.source_loop.flow().successes());
+        self.world.lock().desk(self.member).flow.is_breaker_open = breaker.is_some();
         let exhausted = self.world.lock().desk(self.member).flow.exhausted;
         match actor {
             Actor::Source => self.step_source(),

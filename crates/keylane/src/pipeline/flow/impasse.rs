@@ -59,7 +59,9 @@ impl Impasse {
         }
         let [failed] = &report.failed[..] else { return false };
         let Candidacy::Since(since) = failed.observation.suspicion.candidacy else { return false };
+        // If other topics have worked while its own was down, this time is only a lull in theirs.
         failed.is_attempt
+            && !failed.observation.suspicion.is_topic_down
             && now.saturating_duration_since(since) >= self.period
             && self.ended_wait(successes, now).is_some()
     }

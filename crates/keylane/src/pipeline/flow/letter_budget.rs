@@ -11,7 +11,8 @@
 //! however many topics it affects.
 //!
 //! A full bucket forgets further successes, so that a sudden fault cannot spend those of the past.
-//! They count again for a *remainder*: the bad messages that have outlasted their backlog.
+//! They count again for a *remainder*: the bad messages that have outlasted their backlog. The
+//! successes of earlier backlogs [expire](LetterBudget::expire_successes).
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -66,11 +67,21 @@ struct Bucket {
     successes: u64,
     /// The tokens that were ever taken.
     taken: u64,
+    /// The [balance](Self::balance) at the last expiry, and at the one before. A remainder may use
+    /// only what was added since the latter.
+    recent_balance: f64,
+    expired_balance: f64,
 }
 
 impl Bucket {
     fn full(burst: u32) -> Self {
-        Self { tokens: burst.into(), successes: 0, taken: 0 }
+        Self {
+            tokens: burst.into(),
+            successes: 0,
+            taken: 0,
+            recent_balance: 0.0,
+            expired_balance: 0.0,
+        }
     }
 
     /// Adds the `share` of each new success, and returns whether an unreserved token is left.
@@ -79,8 +90,18 @@ impl Bucket {
         self.tokens = (self.tokens + added).min(f64::from(burst) + f64::from(counts.waiting));
         self.successes = self.successes.max(counts.successes);
         let needed = 1.0 + f64::from(counts.reserved);
-        let unspent = f64::from(burst) + share * self.successes as f64 - self.taken as f64;
+        let unspent = self.balance(share, burst, self.successes) - self.expired_balance;
         self.tokens >= needed || (counts.is_remainder && unspent >= needed)
+    }
+
+    /// Returns the tokens that a bucket without a cap would hold.
+    fn balance(&self, share: f64, burst: u32, successes: u64) -> f64 {
+        f64::from(burst) + share * successes as f64 - self.taken as f64
+    }
+
+    fn expire(&mut self, share: f64, burst: u32, successes: u64) {
+        let balance = self.balance(share, burst, successes);
+        self.expired_balance = std::mem::replace(&mut self.recent_balance, balance);
     }
 
     fn take(&mut self) {
@@ -134,6 +155,17 @@ impl LetterBudget {
         let of_topic = self.topics[request.topic_index].refill(invalid_share, burst, request.topic);
         let of_consumer = self.invalid.refill(invalid_share, burst, request.consumer);
         of_topic && of_consumer
+    }
+
+    /// Keeps remainders from using the successes that came before the previous call. `of_topics` has
+    /// each topic's index and successes.
+    pub(super) fn expire_successes(&mut self, of_consumer: u64, of_topics: &[(usize, u64)]) {
+        let DeadLetterBudget { invalid_share: share, burst, .. } = self.options;
+        self.topics.resize(self.topics.len().max(of_topics.len()), Bucket::full(burst));
+        for (index, successes) in of_topics {
+            self.topics[*index].expire(share, burst, *successes);
+        }
+        self.invalid.expire(share, burst, of_consumer);
     }
 
     /// Takes the tokens for an invalid message, and returns whether there were any.

@@ -27,6 +27,11 @@ impl Topics {
         Self { origin: now, by_name: Mutex::default(), waiters: Arc::default() }
     }
 
+    /// Returns each topic's index and successes.
+    pub(crate) fn successes(&self) -> Vec<(usize, u64)> {
+        self.by_name.lock().values().map(|topic| (topic.index, topic.successes())).collect()
+    }
+
     pub(crate) fn get(&self, name: &str) -> Arc<Topic> {
         let mut by_name = self.by_name.lock();
         if let Some(topic) = by_name.get(name) {

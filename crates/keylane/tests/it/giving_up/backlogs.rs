@@ -27,8 +27,8 @@ fn start_with_late(
 #[test]
 fn a_backfill_with_half_a_percent_of_poison() {
     let script = script();
-    // The healthy messages at the end show that the service works.
     send(&script, q(0), 16_000, |at| at.to_string());
+    // The healthy messages at the end show that the service works.
     send_live(&script, q(0), 1_000);
     let listener = listen::handler(|message| match message.offset().get() % 200 {
         7 if !is_live(message) => Outcome::Retry,
@@ -101,6 +101,35 @@ fn a_sudden_fault_beside_a_stuck_key_does_not_spend_past_successes() {
     eventually("the successes", || consumer.metrics().succeeded == 3_000);
     send(&script, q(0), 200, |at| at.to_string());
     assert_eq!(letters_after_a_stall(&consumer), BURST);
+}
+
+#[test]
+fn a_partial_fault_in_live_traffic_does_not_spend_past_successes() {
+    std::thread::scope(|scope| {
+        for has_stuck_key in [false, true] {
+            scope.spawn(move || {
+                let script = script();
+                send(&script, other_topic(), u64::from(has_stuck_key), |_| "stuck".into());
+                send_live(&script, q(0), 3_000);
+                let listener = listen::handler(|message| match message.key() {
+                    Some(b"stuck") => Outcome::Retry,
+                    _ if is_live(message) => Outcome::Done,
+                    _ => malformed(),
+                });
+                let builder = builder(&script, policy()).stall_after(SECOND / 5);
+                let consumer = builder.start(listener).unwrap();
+                await_commit(&script, q(0), 3_000);
+                let began = now();
+                eventually("several checks", || now() > began + 2 * SECOND);
+                send(&script, q(0), 100, |at| at.to_string());
+                eventually("the burst", || consumer.metrics().dead_lettered >= BURST);
+                send_live(&script, q(0), 300);
+                eventually("the successes", || consumer.metrics().succeeded == 3_300);
+                let letters = letters_after_a_stall(&consumer);
+                assert!(letters <= BURST + 30, "{letters}");
+            });
+        }
+    });
 }
 
 #[test]

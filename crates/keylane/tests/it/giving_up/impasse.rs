@@ -271,3 +271,26 @@ fn a_long_outage_costs_nothing_if_it_is_unavailable_or_has_a_limit_of_its_own() 
         }
     });
 }
+
+#[test]
+fn an_outage_of_one_topic_costs_nothing_in_the_lulls_of_another() {
+    let script = script();
+    let listener = listen::handler(|message| match is_live(message) {
+        true => Outcome::Done,
+        false => Outcome::Retry,
+    });
+    let breaker = CircuitBreaker::default().probe_interval(10 * MS);
+    let builder = builder(&script, timed_policy()).circuit_breaker(breaker);
+    send(&script, q(0), 8, |at| at.to_string());
+    let consumer = builder.start(listener).unwrap();
+    for _ in 0..4 {
+        let end = send_live(&script, other_topic(), 1);
+        await_commit(&script, other_topic(), end);
+        send(&script, q(0), 8, |at| at.to_string());
+        let began = now();
+        eventually("the lull", || now() > began + 3 * PERIOD);
+    }
+    consumer.stop(PATIENCE).unwrap();
+    // Only the first lull can look like a time in which nothing works.
+    assert!(consumer.metrics().dead_lettered <= 2, "{}", consumer.metrics().dead_lettered);
+}

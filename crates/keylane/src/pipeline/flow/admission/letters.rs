@@ -101,6 +101,14 @@ impl Flow {
         epoch.is_budget_lifted(message.offset()) || budget.lock().refill_invalid(request)
     }
 
+    /// Must be called only once all messages are finished that were admitted before the previous
+    /// call. The successes until then belong to no backlog that can still leave a remainder.
+    pub(crate) fn expire_successes(&self) {
+        let Some(budget) = &self.letter_budget else { return };
+        let of_topics = self.topics.successes();
+        budget.lock().expire_successes(self.keys.successes(), &of_topics);
+    }
+
     fn request(&self, topic: &Topic, is_remainder: bool) -> Request {
         let counts = |successes, waiters: &Waiters| Counts {
             successes,

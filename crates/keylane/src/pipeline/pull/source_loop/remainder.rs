@@ -9,7 +9,12 @@
 //! | in | the unfinished messages of a queue are a remainder if |
 //! | --- | --- |
 //! | a backfill | all queues are read to their end |
-//! | any other consumer | all fetched messages are admitted, most of those above the watermarks are finished, and the queue has admitted nothing since its topic's last success |
+//! | any other consumer | all fetched messages are admitted, most of those above the watermarks are finished, the others wait only for tokens, and the queue has admitted nothing since its topic's last success |
+//!
+//! Outside a backfill, it may use only the successes since about the admission of the oldest
+//! unfinished message.
+
+use keylane_source::{Position, QueueId};
 
 use super::SourceLoop;
 use crate::pipeline::pull::queue::Queue;
@@ -24,6 +29,8 @@ const FINISHED_PER_UNFINISHED: u64 = 2;
 #[derive(Debug, Default)]
 pub(super) struct RemainderWatch {
     finished: u64,
+    /// How far each queue was admitted when successes last expired.
+    admitted: Vec<(QueueId, Position)>,
 }
 
 impl RemainderWatch {
@@ -38,16 +45,44 @@ impl SourceLoop {
     pub(super) fn check_remainder(&mut self) {
         let is_stalled = self.remainder.record(self.counters.finished);
         let applies = self.config.flow.dead_letter_budget.is_some() && !self.config.stop_at_end;
-        if !applies || !is_stalled || self.queues.have_backlogs() {
+        if !applies {
+            return;
+        }
+        self.expire_successes();
+        if !is_stalled || self.queues.have_backlogs() {
             return;
         }
         let has_remainder = |queue: &Queue| {
             let Some(reading) = queue.reading() else { return false };
             reading.tracker.as_ref().is_some_and(|tracker| self.outlasts(&reading.epoch, tracker))
         };
-        if self.queues.iter().any(has_remainder) && self.is_mostly_finished() {
+        // A stuck key keeps successes from expiring, however old they are.
+        let only_awaits_tokens =
+            || self.shards.iter().all(|cell| cell.shard.lock().only_awaits_tokens());
+        if self.queues.iter().any(has_remainder)
+            && only_awaits_tokens()
+            && self.is_mostly_finished()
+        {
             self.extend_remainders(|epoch, tracker| self.outlasts(epoch, tracker));
         }
+    }
+
+    /// Lets successes expire once the messages that were admitted among them are all finished.
+    fn expire_successes(&mut self) {
+        let mut admitted = Vec::new();
+        for reading in self.queues.iter_mut().filter_map(Queue::reading_mut) {
+            let Some(tracker) = &mut reading.tracker else { continue };
+            let queue = reading.epoch.queue;
+            let before = self.remainder.admitted.binary_search_by_key(&queue, |(queue, _)| *queue);
+            let watermark = Position::from(tracker.watermark());
+            if before.is_ok_and(|index| watermark < self.remainder.admitted[index].1) {
+                return;
+            }
+            admitted.push((queue, tracker.position()));
+        }
+        admitted.sort_unstable();
+        self.remainder.admitted = admitted;
+        self.flow().expire_successes();
     }
 
     /// Returns whether invalid messages of the queue's topic wait for tokens, and the topic has

@@ -102,9 +102,8 @@ fn an_outage_does_not_count_towards_give_up_after() {
     };
     let policy = FailurePolicy::default().backoff(MS, 20 * MS).give_up_after(GIVE_UP_AFTER);
     // Without this limit, an outage of that length would cost one message.
-    let breaker = keylane::CircuitBreaker::default().open_time_max(100 * GIVE_UP_AFTER);
-    let options =
-        |builder: keylane::ConsumerBuilder| builder.failure(policy).circuit_breaker(breaker);
+    let breaker = CircuitBreaker::default().open_time_max(100 * GIVE_UP_AFTER);
+    let options = |builder: ConsumerBuilder| builder.failure(policy).circuit_breaker(breaker);
     let consumer = topic.start(Via::Each, options, listener);
     topic.send("first", 1);
     calls.wait_for_len(2);
