@@ -7,6 +7,8 @@ mod ahead;
 #[path = "../../keylane/src/pipeline/pull/commit/format/by_key.rs"]
 #[expect(dead_code, reason = "the engine needs more than the codec")]
 mod by_key;
+#[path = "../../keylane/src/pipeline/pull/commit/format/extension.rs"]
+mod extension;
 #[path = "../../keylane/src/pipeline/pull/commit/format/note.rs"]
 pub(crate) mod note;
 

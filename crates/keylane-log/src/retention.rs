@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-use keylane_source::{Position, QueueId};
+use keylane_source::{COMMIT_LOOKBACK, Position, QueueId};
 
 use crate::Error;
 use crate::groups::in_use;
@@ -54,11 +54,16 @@ pub(crate) fn trim(core: &Core, topic: &Topic) -> Result<Vec<Trimmed>, Error> {
 }
 
 /// Returns each queue's lowest committed offset across all groups, or 0 if the topic has no groups.
+/// A commit with metadata also needs the records from which its next reader checks that metadata.
 fn needed_from(core: &Core, topic: &Topic) -> Result<Vec<u64>, Error> {
     let mut needed: Option<Vec<u64>> = None;
     for group in group_names(core, topic)? {
         let commits = commits(core, topic, &group)?;
-        let commits = commits.iter().map(|commit| commit.as_ref().map_or(0, |c| c.watermark.get()));
+        let lowest = |commit: &state::Stored| {
+            let lookback = if commit.metadata.is_empty() { 0 } else { COMMIT_LOOKBACK };
+            commit.watermark.get().saturating_sub(lookback)
+        };
+        let commits = commits.iter().map(|commit| commit.as_ref().map_or(0, lowest));
         needed = Some(match needed {
             None => commits.collect(),
             Some(needed) => needed.into_iter().zip(commits).map(|(a, b)| a.min(b)).collect(),

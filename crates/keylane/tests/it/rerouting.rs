@@ -220,31 +220,38 @@ fn what_an_operator_has_skipped_is_not_repeated() {
     assert_eq!(topic.withdrawals(), 0);
 }
 
-/// This looks like a change of routing, which costs one replay and loses nothing.
+/// With `route_by`, such a list looks the same as one that another function has written.
 #[test]
-fn a_message_that_was_skipped_behind_an_uncommitted_one_is_repeated_in_order() {
-    let topic = Topic::new(&["ann", "ann", "bob"]);
-    let calls = Log::default();
-    let start = |commits: bool| {
-        let log = calls.clone();
-        let listener = listen::orderly(move |messages, context| {
-            let at = messages[0].offset().get();
-            log.push(at);
-            context.set_auto_commit(commits || at == 2);
-            if at == 1 { OrderlyStatus::SuspendCurrentQueueAMoment } else { OrderlyStatus::Success }
-        });
-        let builder = topic.builder().route_by(by_key).batch_max(1).stop_at_end(commits);
-        let builder = builder.failure(no_retry().attempts_max(1).then(Exhausted::Skip));
-        builder.start(listener.suspend_current_queue_time(10 * MS)).unwrap()
-    };
-    let consumer = start(false);
-    wait_until_finished(&consumer, 2);
-    consumer.stop(PATIENCE).unwrap();
-    let before = calls.len();
-    start(true).wait().unwrap();
-    let mut repeated = calls.all().split_off(before);
-    assert_eq!(repeated.extract_if(.., |at| *at == 2).count(), 1);
-    assert_eq!((repeated, topic.withdrawals()), (vec![0, 1], 1));
+fn a_message_that_was_skipped_behind_an_uncommitted_one_is_repeated_only_with_route_by() {
+    for (is_routed, expected) in [(false, &[0][..]), (true, &[0, 1, 2])] {
+        let topic = Topic::new(&["ann", "ann", "bob"]);
+        let calls = Log::default();
+        let start = |commits: bool| {
+            let log = calls.clone();
+            let listener = listen::orderly(move |messages, context| {
+                let at = messages[0].offset().get();
+                log.push(at);
+                context.set_auto_commit(commits || at == 2);
+                match at {
+                    1 => OrderlyStatus::SuspendCurrentQueueAMoment,
+                    _ => OrderlyStatus::Success,
+                }
+            });
+            let builder = topic.builder().shards(1).batch_max(1).stop_at_end(commits);
+            let builder = if is_routed { builder.route_by(by_key) } else { builder };
+            let builder = builder.failure(no_retry().attempts_max(1).then(Exhausted::Skip));
+            builder.start(listener.suspend_current_queue_time(10 * MS)).unwrap()
+        };
+        let consumer = start(false);
+        wait_until_finished(&consumer, 2);
+        consumer.stop(PATIENCE).unwrap();
+        let before = calls.len();
+        start(true).wait().unwrap();
+        let mut repeated = calls.all().split_off(before);
+        assert_eq!(repeated[0], 0);
+        repeated.sort_unstable();
+        assert_eq!((&repeated[..], topic.withdrawals()), (expected, usize::from(is_routed)));
+    }
 }
 
 #[test]

@@ -106,12 +106,16 @@ impl Order {
                 Self::QueueLocked(QueueShards { pool, config, has_sink, factory, flow })
             }
             (Mode::Concurrent, _) => Self::Concurrent,
-            (Mode::KeySharded | Mode::QueueLocked, _) => Self::KeySharded(Keys::new(config, factory.one_lane)),
+            (Mode::KeySharded | Mode::QueueLocked, _) => {
+                Self::KeySharded(Keys::new(config, factory.one_lane))
+            }
         }
     }
 
     /// Returns whether messages have routing keys, and each key's messages finish in order.
-    /// `newest_per_key` can supersede a message behind a failing one.
+    /// `newest_per_key` can supersede a message behind a failing one. An orderly listener's message
+    /// can be given up while an earlier one is uncommitted; with `route_by`, the replay that this
+    /// causes is accepted, because a corrected function must be detected.
     pub(crate) fn finishes_keys_in_order(&self) -> bool {
         matches!(self, Self::KeySharded(keys) if keys.finishes_in_order)
     }

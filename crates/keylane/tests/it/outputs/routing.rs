@@ -22,18 +22,31 @@ fn by_other_key(builder: Builder) -> Builder {
     })
 }
 
+/// Like [`by_other_key`], but it also fails for one message.
+fn by_failing_key(builder: Builder) -> Builder {
+    builder.route_by(|message| match message.offset().get() {
+        100 => Ok(Some("other".into())),
+        102 => Err("no such field".into()),
+        _ => Ok(message.key_bytes().cloned()),
+    })
+}
+
 fn with_keys(builder: Builder) -> Builder {
     builder.route_version(1).metadata_by_key(true)
 }
 
 /// The options of two releases, and the mode of the second.
-const CHANGES: [(Options, Options, Mode); 5] = [
+const CHANGES: [(Options, Options, Mode); 6] = [
     (|it| it, |it| it, Mode::Concurrent),
     (|it| it, |it| it.no_key(NoKey::ByQueue), Mode::KeySharded),
     (|it| it, |it| it.route_version(2), Mode::KeySharded),
     (|it| with_keys(by_own_key(it)), |it| with_keys(by_other_key(it)), Mode::KeySharded),
+    (|it| with_keys(by_own_key(it)), |it| with_keys(by_failing_key(it)), Mode::KeySharded),
     (|it| it.order_by(1, |_, _| None), |it| it.order_by(1, |_, _| Some(vec![0])), Mode::KeySharded),
 ];
+
+/// The index of the change to [`by_failing_key`].
+const FAILING: usize = 4;
 
 /// Returns a queue whose commit lists 100 finished messages by key, behind a stuck key.
 fn behind_a_stuck_key(options: Options) -> Topics {
@@ -94,6 +107,9 @@ fn a_queue_waits_while_the_others_continue_and_a_rollback_repeats_nothing() {
 #[test]
 fn a_seek_accepts_the_duplicates() {
     for (index, (before, after, mode)) in CHANGES.into_iter().enumerate() {
+        if index == FAILING {
+            continue; // Its replay would stop at the message without a route.
+        }
         let topics = behind_a_stuck_key(before);
         let consumer = start(release(&topics, after, mode), &[]);
         wait_for_the_problem(&consumer);
@@ -130,6 +146,23 @@ fn a_contradiction_in_the_middle_of_the_ranges_stores_nothing_twice() {
     topics.wait_for_outputs(5);
     consumer.stop(PATIENCE).unwrap();
     assert_eq!(topics.stored().into_iter().rfind(|at| *at != 1), Some(2));
+}
+
+/// If the key's first message were committed, the next owner would find no contradiction, and leave
+/// the key on that message.
+#[test]
+fn a_contradiction_in_the_ranges_is_found_before_any_call() {
+    let topics = Topics::with_metadata();
+    topics.produce(&[&["ann"][..], &["bob"; 2_000], &["ann"]].concat());
+    let consumer = start(release(&topics, by_offset, Mode::KeySharded), &[0]);
+    topics.wait_for_outputs(2_001);
+    consumer.stop(PATIENCE).unwrap();
+    for _ in 0..2 {
+        let consumer = start(release(&topics, by_own_key, Mode::KeySharded).fetch_max(1), &[]);
+        wait_for_the_problem(&consumer);
+        consumer.stop(PATIENCE).unwrap();
+        assert_eq!(consumer.metrics().delivered, 0);
+    }
 }
 
 /// The opposite case. It is also the end of a rollback, which must work under load.

@@ -55,7 +55,7 @@ impl Commits {
         let commit = Some((watermark, text));
         let (Some((verdict, trail)), true) = (result, verified == commit) else {
             self.findings.verified = commit;
-            let verification = Verification::of(&list, watermark, config);
+            let verification = Verification::of(&list, watermark, is_exactly_once, config);
             return verification.map_or(Takeover::Skip(list, None), Takeover::Verify);
         };
         match verdict {
@@ -65,8 +65,8 @@ impl Commits {
             Verdict::Unknown if is_exactly_once || list.keys.is_none() => {
                 Takeover::Skip(list, None)
             }
-            Verdict::Changed if is_exactly_once => Takeover::Refuse,
-            Verdict::Changed | Verdict::Unknown => {
+            Verdict::Changed | Verdict::Failed if is_exactly_once => Takeover::Refuse,
+            Verdict::Changed | Verdict::Failed | Verdict::Unknown => {
                 self.void_from = Some(Position::ZERO);
                 if verdict == Verdict::Changed { rerouted } else { Takeover::Unverifiable }
             }

@@ -9,7 +9,7 @@
 
 use std::collections::VecDeque;
 
-use keylane_source::{Message, Position, Watermark};
+use keylane_source::{COMMIT_LOOKBACK, Message, Position, Watermark};
 
 use super::format::by_key::ByKey;
 use super::format::extension::{Check, Digest};
@@ -19,7 +19,7 @@ use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::tenant::{Tenant, stable_hash};
 
 /// The number of messages between two marks. The longest span then needs less than 1 MiB.
-const MARK_EVERY: u64 = 512;
+const MARK_EVERY: u64 = COMMIT_LOOKBACK;
 
 #[derive(Debug)]
 pub(crate) struct Trail {
@@ -92,6 +92,11 @@ impl Trail {
         if let Some(name) = tag.tenant().and_then(Tenant::known_name) {
             add(&mut self.end.keys_and_tenants, stable_hash(name, hash));
         }
+    }
+
+    /// Records that no further message lies below `position`.
+    pub(super) fn skip_to(&mut self, position: Position) {
+        self.end.position = self.end.position.max(position);
     }
 
     /// Drops the marks that no commit from this watermark on needs.

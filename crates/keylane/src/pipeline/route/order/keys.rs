@@ -82,7 +82,8 @@ impl Keys {
             order_by,
             default_order: config.default_order.clone(),
             no_key_is_explicit: config.no_key_is_explicit,
-            finishes_in_order: config.newest_per_key.is_none(),
+            finishes_in_order: config.newest_per_key.is_none()
+                && (!has_orderly_listener || config.route_by.is_some()),
             has_orderly_listener,
             queue: None,
             is_plain,

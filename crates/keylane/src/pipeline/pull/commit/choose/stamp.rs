@@ -34,17 +34,20 @@ impl Encoder<'_> {
         list.version = version;
         list.extension = Extension { topic_version: own_version, topic_routing, check };
         let with_both = encode(&list);
-        if with_both.is_some() || (own_version.is_none() && topic_routing.is_none()) {
+        if with_both.is_some() || list.extension == Extension::default() {
             return with_both;
         }
-        // An inherited list may be full with only one of the two, and must still be committed.
+        // An inherited list may be full with fewer of these fields, and must still be committed.
         list.extension = Extension { check, ..Extension::default() };
         encode(&list).or_else(|| {
             list.version = topic_version;
             if let (Some(keys), Some(routing)) = (&mut list.keys, topic_routing) {
                 keys.routing = routing;
             }
-            encode(&list)
+            encode(&list).or_else(|| {
+                list.extension = Extension::default();
+                encode(&list)
+            })
         })
     }
 }
