@@ -15,6 +15,9 @@ pub(crate) const PROPERTIES_MAX: usize = 32_000;
 /// The end of the error for a message that a compaction topic would drop.
 pub(crate) const NEEDS_KEYS: &str = "is a compaction topic, which stores only messages with a key";
 
+/// The property with the time at which a timer message is delivered.
+pub(crate) const DELIVERY_TIME: &str = "TIMER_DELIVER_MS";
+
 /// What a property asks for that only a single send provides.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Feature {
@@ -37,7 +40,7 @@ impl Feature {
         };
         match str::from_utf8(name).ok()? {
             DELAY | "TIMER_DELAY_SEC" | "TIMER_DELAY_MS" => exceeds(0).then_some(Self::Delay),
-            "TIMER_DELIVER_MS" => exceeds(now_ms()).then_some(Self::Delay),
+            DELIVERY_TIME => exceeds(now_ms()).then_some(Self::Delay),
             TRANSACTION_PREPARED => {
                 value.eq_ignore_ascii_case(b"true").then_some(Self::Transaction)
             }

@@ -5,7 +5,7 @@ use bytes::BufMut;
 use keylane_source::{DeadLetter, Output};
 
 use crate::Outgoing;
-use crate::batch::{Feature, PROPERTIES_MAX, lacks_keys};
+use crate::batch::{DELIVERY_TIME, Feature, PROPERTIES_MAX, lacks_keys};
 use crate::client::now_ms;
 use crate::config::{RETRY_PREFIX, TOPIC_MAX, check_name};
 use crate::dead_letter::REASON;
@@ -19,6 +19,8 @@ use crate::wire::properties::{
 
 /// About what a broker adds to each message that it stores, without the topic.
 const STORED_OVERHEAD: usize = 128;
+/// How far ahead the time of a delivered timer message can be, because clocks differ.
+const CLOCK_MARGIN_MS: i64 = 5_000;
 
 /// Returns the output's key, or else a sharding key among its headers. RocketMQ has no empty values.
 fn key(output: &Output) -> Option<&[u8]> {
@@ -47,11 +49,23 @@ pub(super) fn sharding_key(output: &Output, order: InputOrder) -> Option<&str> {
 }
 
 /// Returns the value of `KEYS`, by which a compaction topic keeps messages: the header, or else the
-/// key. A header that only repeats a copied sharding key is replaced together with that key.
+/// key. A copied header is replaced together with the key, or copies with different keys would
+/// replace each other.
 fn keys(output: &Output) -> Option<&[u8]> {
-    let header = |name| output.headers().last(name).flatten();
-    let own = header(KEYS).filter(|keys| !lacks_keys(Some(keys)));
-    own.filter(|keys| header(SHARDING_KEY) != Some(keys)).or_else(|| key(output))
+    let headers = output.headers();
+    let header = |name| headers.get(name).flatten();
+    let is_copied = is_delivered(output) && headers.first(KEYS) == headers.get(KEYS);
+    let has_new_key = || SHARDING_PROPERTIES.iter().all(|name| header(name) != key(output));
+    match header(KEYS) {
+        own if lacks_keys(own) || own == header(SHARDING_KEY) => key(output),
+        own if is_copied && has_new_key() => key(output).or(own),
+        own => own,
+    }
+}
+
+/// Returns whether the output has the headers of a delivered message, which always has an id.
+fn is_delivered(output: &Output) -> bool {
+    [UNIQUE_ID, MESSAGE_ID].iter().any(|name| output.headers().get(name).is_some())
 }
 
 /// Returns whether a compaction topic would drop the output.
@@ -84,20 +98,32 @@ fn properties<'a>(
 /// Returns a feature that the output asks for, and that a batch would ignore. The properties of a
 /// delivered message do not count, because the broker has already acted on them.
 fn ignored_feature(output: &Output) -> Option<Feature> {
-    let has_any = |names: [&str; 2]| names.iter().any(|name| output.headers().get(name).is_some());
-    let mut delays = 0;
+    let has = |name| output.headers().get(name).is_some();
+    let (mut levels, mut timers, mut has_timer) = (0, 0, false);
     for (name, value) in output.headers().iter() {
-        match Feature::of(name, value.unwrap_or_default(), now_ms) {
-            None | Some(Feature::Transaction | Feature::Receipt) => {}
-            Some(Feature::Delay) => delays += 1,
-            // Every delivered message has one of these ids.
-            Some(_) if has_any([UNIQUE_ID, MESSAGE_ID]) => {}
+        let value = value.unwrap_or_default();
+        match Feature::of(name, value, now_ms) {
+            Some(Feature::Delay) if name == DELAY.as_bytes() => levels += 1,
+            Some(Feature::Delay) if name == DELIVERY_TIME.as_bytes() => {
+                let is_ahead = Feature::of(name, value, || now_ms() + CLOCK_MARGIN_MS).is_some();
+                timers += 1 + usize::from(is_ahead);
+                has_timer = true;
+            }
+            Some(Feature::Delay) => {
+                timers += 1;
+                has_timer = true;
+            }
+            None => timers += usize::from(name == DELIVERY_TIME.as_bytes()),
+            Some(Feature::Transaction | Feature::Receipt) => {}
+            Some(_) if is_delivered(output) => {}
             Some(feature) => return Some(feature),
         }
     }
-    // A broker adds one of these to a message that it has delayed.
-    let is_served = delays == 1 && has_any(["REAL_TOPIC", "TIMER_DEQUEUE_MS"]);
-    (delays > 0 && !is_served).then_some(Feature::Delay)
+    // A broker adds one property to a message that it has delayed by a level, and another to one
+    // that it has delayed by a timer. Each accounts for one delay.
+    let has_new_level = levels > usize::from(has("REAL_TOPIC"));
+    let has_new_timer = has_timer && timers > usize::from(has("TIMER_DEQUEUE_MS"));
+    (has_new_level || has_new_timer).then_some(Feature::Delay)
 }
 
 /// Checks that a broker could store the output, whatever its state.

@@ -63,8 +63,12 @@ fn outcome(given: Properties<'_>) -> Result<String, String> {
 
 #[test]
 fn an_output_that_needs_a_single_send_fails_its_message() {
-    let later = in_minutes(30);
-    let cases: [(Properties<'_>, _); 9] = [
+    let (earlier, later) = (in_minutes(-1), in_minutes(30));
+    let served = [("TIMER_DELIVER_MS", &*earlier), ("TIMER_DEQUEUE_MS", "8")];
+    let cases: [(Properties<'_>, _); 12] = [
+        (&[served[1], ("TIMER_DELIVER_MS", &later)], "a delay"),
+        (&[served[0], served[1], ("DELAY", "16")], "a delay"),
+        (&[served[0], served[1], ("TIMER_DELAY_SEC", "60")], "a delay"),
         (&[("DELAY", "16")], "a delay"),
         (&[("TIMER_DELAY_SEC", "60")], "a delay"),
         (&[("TIMER_DELAY_MS", "500")], "a delay"),
@@ -84,7 +88,11 @@ fn an_output_that_needs_a_single_send_fails_its_message() {
 #[test]
 fn the_headers_of_a_delivered_message_can_be_copied() {
     let earlier = in_minutes(-1);
-    let cases: [Properties<'_>; 8] = [
+    let cases: [Properties<'_>; 10] = [
+        // This timer message has also been retried.
+        &[("TIMER_DELAY_MS", "9"), ("TIMER_DEQUEUE_MS", "8"), ("DELAY", "3"), ("REAL_TOPIC", "t")],
+        // A compaction topic would keep only one of the copies that have different keys.
+        &[("UNIQ_KEY", "U"), ("KEYS", "order-7")],
         &[("DELAY", "3"), ("REAL_TOPIC", "t"), ("REAL_QID", "0")],
         &[("TIMER_DELAY_SEC", "60"), ("TIMER_OUT_MS", "7"), ("TIMER_DEQUEUE_MS", "8")],
         // A broker stores a message unchanged if its time has already passed.
@@ -105,6 +113,10 @@ fn the_headers_of_a_delivered_message_can_be_copied() {
 fn an_output_keeps_its_own_keys_and_a_copied_dead_letter_its_origin() {
     let own = outcome(&[(SHARDING_KEY, "old"), ("KEYS", "order-7")]);
     assert_eq!(own.as_deref(), Ok("__SHARDINGKEY=a;KEYS=order-7;"));
+    let copied = outcome(&[("UNIQ_KEY", "U"), (SHARDING_KEY, "a"), ("KEYS", "order-7")]);
+    assert_eq!(copied, own);
+    let added = outcome(&[("UNIQ_KEY", "U"), ("KEYS", "copied"), ("KEYS", "order-7")]);
+    assert_eq!(added, own);
     let letter = outcome(&[("RETRY_TOPIC", "t"), ("keylane.reason", "no")]);
     assert_eq!(letter.as_deref(), Ok("__SHARDINGKEY=a;KEYS=a;RETRY_TOPIC=t;keylane.reason=no;"));
 }
