@@ -25,14 +25,16 @@ impl KafkaTopics {
         let Self { servers, properties, .. } = self;
         let member = |group: &str| KafkaSource::builder(servers, group).properties(properties);
         let has_offsets = |group: &str| {
-            let offsets = super::GroupOffsets::open(member(group), queues)?;
+            let open = || super::GroupOffsets::open(member(group), queues);
+            // Among many lookups, one can time out on a busy machine, so each gets a second try.
+            let offsets = open().or_else(|_| open())?;
             Ok(queues.iter().any(|queue| offsets.committed(*queue).is_some()))
         };
         // A broker leaves the groups that a login may not describe out of its list, without an error.
         match has_offsets(ANY_GROUP) {
             Ok(_) => {}
             Err(error) if acl::is_named_by(&error) => return Err(denied("*")),
-            Err(error) => return Err(super::fatal(error)),
+            Err(error) => return Err(error),
         }
         let list =
             crate::inspect::all_groups(&member(ANY_GROUP).assign([(topic, 0)]), LOOKUP_TIMEOUT)?;
@@ -44,10 +46,7 @@ impl KafkaTopics {
         let others: Vec<_> = others.iter().map(|group| group.name()).collect();
         for groups in others.chunks(LOOKUPS_AT_ONCE) {
             let results: Vec<Result<_, SourceError>> = thread::scope(|scope| {
-                // Among many lookups, one can time out on a busy machine, so each gets a second try.
-                let spawn = |&group| {
-                    scope.spawn(move || has_offsets(group).or_else(|_| has_offsets(group)))
-                };
+                let spawn = |&group| scope.spawn(move || has_offsets(group));
                 let lookups: Vec<_> = groups.iter().map(spawn).collect();
                 lookups.into_iter().map(|it| it.join().expect("a lookup does not panic")).collect()
             });
