@@ -51,6 +51,16 @@ fn a_new_group_refuses_a_near_miss_unless_it_is_rare() {
 }
 
 #[test]
+fn a_new_group_refuses_a_filter_for_only_the_last_word_of_an_event_type() {
+    let endpoint = Endpoint::start(|_| status(200));
+    for produced in ["ORDER_PLACED", "OrderPlaced", "order:placed"] {
+        let shell = Shell::new();
+        append(&shell, 100, &[&format!(r#"{{"type": "{produced}"}}"#)]);
+        shell.fails(&command(&endpoint, "field:type=placed"), 2, "rare_selectors");
+    }
+}
+
+#[test]
 fn a_new_group_starts_with_a_filter_for_an_event_type_that_is_not_produced_yet() {
     let endpoint = Endpoint::start(|_| status(200));
     for (produced, filter) in [

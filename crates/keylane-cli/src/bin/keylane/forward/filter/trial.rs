@@ -99,7 +99,9 @@ impl Filter {
             Some(String::from_utf8_lossy(&value).into_owned())
         };
         if let Some(value) = value_of(subject) {
-            let extends = |long: &str, short: &str| resemble(last_segment(long), short);
+            let extends = |long: &str, short: &str| {
+                resemble(last_segment(long), short) || resemble(last_word(long), short)
+            };
             let mut wanted = condition.one_of.iter();
             return wanted.any(|wanted| extends(wanted, &value) || extends(&value, wanted));
         }
@@ -190,6 +192,11 @@ impl Trial<'_> {
 
 fn last_segment(name: &str) -> &str {
     name.rsplit(['/', '.']).next().unwrap_or(name)
+}
+
+/// Returns the text from the start of its last word, as [`common_words`] defines words.
+fn last_word(text: &str) -> &str {
+    &text[common_words(text, text)..]
 }
 
 /// Returns whether one text could be a misspelling of the other. Texts that differ in a digit or in
