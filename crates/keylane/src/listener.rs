@@ -417,12 +417,6 @@ pub(crate) trait Work: Send {
 
     fn on_revoked(&mut self, queue: QueueId);
 
-    /// Returns whether the instance may hold the work of messages that a later call commits, which
-    /// would be lost with it.
-    fn has_uncommitted(&self) -> bool {
-        false
-    }
-
     fn on_stop(&mut self);
 
     fn with_tracer(self: Box<Self>, tracer: Tracer) -> Box<dyn Work>;

@@ -223,8 +223,6 @@ pub(crate) struct PerOrderly {
     listener: Box<dyn OrderlyListener>,
     suspend: Duration,
     rollback: Arc<AutoCommitRollback>,
-    /// The queues in whose current epoch a call has left its messages uncommitted.
-    uncommitted: Vec<QueueId>,
 }
 
 impl PerOrderly {
@@ -234,7 +232,7 @@ impl PerOrderly {
         rollback: &Arc<AutoCommitRollback>,
     ) -> Self {
         let suspend = suspend.clamp(SUSPEND_MIN, SUSPEND_MAX);
-        Self { listener, suspend, rollback: Arc::clone(rollback), uncommitted: Vec::new() }
+        Self { listener, suspend, rollback: Arc::clone(rollback) }
     }
 }
 
@@ -248,10 +246,6 @@ impl Work for PerOrderly {
             }
             status => status,
         };
-        let is_kept = !context.auto_commit && matches!(status, OrderlyStatus::Success);
-        if is_kept && !self.uncommitted.contains(&context.queue) {
-            self.uncommitted.push(context.queue);
-        }
         settle(call, status, &context, verdicts);
     }
 
@@ -262,12 +256,7 @@ impl Work for PerOrderly {
     }
 
     fn on_revoked(&mut self, queue: QueueId) {
-        self.uncommitted.retain(|other| *other != queue);
         self.listener.on_revoked(queue);
-    }
-
-    fn has_uncommitted(&self) -> bool {
-        !self.uncommitted.is_empty()
     }
 
     fn on_stop(&mut self) {

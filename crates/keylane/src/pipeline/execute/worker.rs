@@ -342,22 +342,23 @@ impl Worker {
         loop {
             let mut shard = cell.shard.lock();
             let Some(queue) = shard.hooks.start_next() else { return shard };
-            let has_handled = shard.hooks.owes(queue);
+            // Replacing the instance would lose the work that a later call commits.
+            let may_replace = shard.hooks.owes(queue) && !shard.has_uncommitted_beside(queue);
             drop(shard);
             self.permit = None;
-            self.revoke(home, queue, has_handled);
+            self.revoke(home, queue, may_replace);
         }
     }
 
     /// Runs the listener's `on_revoked` hook, or drops an instance that has none and may have cached
     /// data of the queue.
     #[cold]
-    fn revoke(&mut self, home: &ShardCell, queue: QueueId, has_handled: bool) {
+    fn revoke(&mut self, home: &ShardCell, queue: QueueId, may_replace: bool) {
         let mut is_stale = self.factory.drops_on_revoke;
         if !is_stale {
             self.hook(home, "on_revoked", |listener| {
                 let lacks_hook = crate::listener::is_default_hook(|| listener.on_revoked(queue));
-                is_stale = lacks_hook && has_handled && !listener.has_uncommitted();
+                is_stale = lacks_hook && may_replace;
             });
         }
         if is_stale && self.listener.is_some() {

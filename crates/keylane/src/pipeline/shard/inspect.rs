@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use keylane_source::{Message, Offset};
+use keylane_source::{Message, Offset, QueueId};
 
 use super::held::Held;
 use super::in_flight::Active;
@@ -68,6 +68,13 @@ impl Shard {
             |kept: &&Vec<Held>| kept.first().is_some_and(|held| held.epoch.number == epoch);
         let kept = self.lanes.iter().map(|lane| &lane.kept).filter(is_of_epoch);
         self.settings.one_lane.then(|| kept.map(Vec::len).sum())
+    }
+
+    /// Returns whether messages of another queue wait for a commit that their listener can still
+    /// make.
+    pub(crate) fn has_uncommitted_beside(&self, queue: QueueId) -> bool {
+        let mut kept = self.lanes.iter().filter_map(|lane| lane.kept.first());
+        kept.any(|held| held.epoch.queue != queue && held.epoch.is_open())
     }
 
     /// Adds the tenants that have a running call or a waiting message in this shard to `loads`.

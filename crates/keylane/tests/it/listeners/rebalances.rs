@@ -140,3 +140,19 @@ fn an_orderly_instance_keeps_the_uncommitted_work_of_another_queue() {
     assert_eq!(counts.all(), [1, 2, 1]);
     consumer.stop(PATIENCE).unwrap();
 }
+
+#[test]
+fn an_orderly_instance_is_replaced_once_it_has_committed_its_work() {
+    let rig = Rig::with_queues(2);
+    let counts = Log::default();
+    let own = counts.clone();
+    let listener = listen::per_shard(move |_| Transfer { steps: 0, counts: own.clone() });
+    let consumer = builder(&rig, Mode::KeySharded).start(listener).unwrap();
+    rig.produce(q(0), "ann");
+    rig.commit_round(q(0), "ann");
+    rig.commit_round(q(1), "bob");
+    revoke(&rig, q(1));
+    rig.commit_round(q(0), "ann");
+    assert_eq!(counts.all(), [1, 2, 1]);
+    consumer.stop(PATIENCE).unwrap();
+}
