@@ -338,6 +338,9 @@ pub enum HeldBy {
     /// This message is a [barrier](crate::ConsumerBuilder::barrier), or a barrier waits for this
     /// message.
     Barrier,
+    /// A RocketMQ queue changes between messages with and without a sharding key, and the later
+    /// ones wait for this message.
+    ShardingChange,
 }
 
 /// How long the budget, the span or a barrier may stall a queue before that is logged as a warning.
@@ -387,11 +390,11 @@ impl Event {
             // `WaitingForLocks` summarises these.
             Self::LockRefused { error: None, .. } => log::Level::Debug,
             // Brief backpressure from a slow listener is normal.
-            Self::Held { by: HeldBy::Budget | HeldBy::Span | HeldBy::Barrier, lasting, .. }
-                if *lasting < NEWS =>
-            {
-                log::Level::Debug
-            }
+            Self::Held {
+                by: HeldBy::Budget | HeldBy::Span | HeldBy::Barrier | HeldBy::ShardingChange,
+                lasting,
+                ..
+            } if *lasting < NEWS => log::Level::Debug,
             Self::QueueFailed { .. }
             | Self::Reset { .. }
             | Self::DeadLettered { .. }

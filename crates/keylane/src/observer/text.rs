@@ -309,6 +309,10 @@ impl fmt::Display for HeldBy {
             Self::Failure => "blocked by a failing message",
             Self::Key => "head-of-line blocking",
             Self::Barrier => "waiting at a barrier",
+            Self::ShardingChange => {
+                "waiting where messages with and without a sharding key meet (if they never \
+                 concern the same entity, select the key sharding_key_or_queue)"
+            }
             Self::Span => "backpressure from span_max",
             Self::Uncommitted => "backpressure from uncommitted messages",
             Self::Size => "a message exceeds the free part of in_flight_bytes_max",

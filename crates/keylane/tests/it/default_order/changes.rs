@@ -90,7 +90,7 @@ fn a_stuck_key_holds_the_next_change_but_no_other_key_across_restarts() {
         let (consumer, done) = start(&script, Consumer::builder(script.restart()), 110);
         eventually("the queue waits at the change", || {
             let is_stall = |problem: &keylane::status::Problem| {
-                problem.kind == ProblemKind::Standstill && problem.what.contains("barrier")
+                problem.kind == ProblemKind::Standstill && problem.what.contains("sharding key")
             };
             consumer.health().problems.iter().any(is_stall) && done.len() >= expected.len()
         });

@@ -81,7 +81,8 @@ struct Front {
 pub(crate) struct Stopped {
     pub(crate) queue: QueueId,
     pub(crate) limit: Option<Limit>,
-    pub(crate) is_at_barrier: bool,
+    /// The kind of barrier at which the backlog waits.
+    pub(crate) barrier: Option<HeldBy>,
     pub(crate) lag: Option<u64>,
     /// The queue's first unfinished message, or the first of its backlog if nothing is in flight.
     pub(crate) offset: Offset,
@@ -126,13 +127,13 @@ impl Stall {
 
     pub(crate) fn report(&mut self, stopped: Stopped, lasting: Duration) -> Event {
         let standstill = self.standstill.as_mut().expect("a check has found it");
-        let Stopped { queue, limit, is_at_barrier, lag, offset, key, state } = stopped;
+        let Stopped { queue, limit, barrier, lag, offset, key, state } = stopped;
         let full = if limit == Some(Limit::Span) { HeldBy::Span } else { HeldBy::Budget };
         // If the limit is a window that can still grow, the window is full of runnable messages. So
         // the first unfinished message is not the cause, and its state is ignored.
         let by = match state.filter(|_| limit != Some(Limit::Window)) {
             Some(HoldingState::Uncommitted) => HeldBy::Uncommitted,
-            _ if is_at_barrier => HeldBy::Barrier,
+            _ if let Some(barrier) = barrier => barrier,
             // With nothing in flight, only the size of the next message can prevent its admission.
             _ if standstill.behind.is_none() => HeldBy::Size,
             Some(HoldingState::BackingOff | HoldingState::DeadLettering) => HeldBy::Failure,
@@ -199,7 +200,7 @@ impl Standstill {
         let lasting = self.condition.lasting(now);
         let after = match reported.by {
             HeldBy::Budget => stall_after,
-            HeldBy::Span | HeldBy::Barrier => stall_after.min(LONG_HOLD),
+            HeldBy::Span | HeldBy::Barrier | HeldBy::ShardingChange => stall_after.min(LONG_HOLD),
             _ => Duration::ZERO,
         };
         (lasting >= after).then_some((reported, lasting))

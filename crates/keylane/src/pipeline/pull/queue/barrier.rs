@@ -7,6 +7,7 @@ use keylane_source::Message;
 
 use self::changes::LaneChanges;
 use crate::config::IsBarrier;
+use crate::observer::HeldBy;
 use crate::pipeline::shared::user_code::panic_text;
 
 mod changes;
@@ -61,11 +62,14 @@ impl Barriers {
         barrier.offset + u64::from(barrier.is_due)
     }
 
-    /// Returns whether `first`, the message at the front of the backlog, has to wait because of a
-    /// barrier or a change of lanes.
-    pub(super) fn holds(&self, first: &Message) -> bool {
+    /// Returns the barrier or change of lanes that `first`, the message at the front of the backlog,
+    /// waits for.
+    pub(super) fn holding(&self, first: &Message) -> Option<HeldBy> {
         let is_reached = |it: Barrier| first.offset().get() >= it.offset + u64::from(it.is_due);
-        self.follows_barrier || self.next.is_some_and(is_reached) || self.changes.holds(first)
+        if self.follows_barrier || self.next.is_some_and(is_reached) {
+            return Some(HeldBy::Barrier);
+        }
+        self.changes.holds(first).then_some(HeldBy::ShardingChange)
     }
 
     fn find(&mut self, backlog: &[Message], is_barrier: &IsBarrier) -> Option<Barrier> {

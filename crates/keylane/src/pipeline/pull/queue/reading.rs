@@ -12,6 +12,7 @@ use super::level::Levelling;
 use super::newest::Newest;
 use super::retention::Oldest;
 use super::uncommitted::Uncommitted;
+use crate::observer::HeldBy;
 use crate::pipeline::pull::backpressure::Account;
 use crate::pipeline::pull::commit::{Ahead, Inherited};
 use crate::pipeline::pull::context::StepContext;
@@ -137,7 +138,11 @@ impl Reading {
     /// Returns whether the backlog is waiting because a barrier (a message that must run alone) is
     /// next or is in flight.
     pub(crate) fn is_at_barrier(&self) -> bool {
-        self.backlog.as_slice().first().is_some_and(|first| self.barriers.holds(first))
+        self.barrier().is_some()
+    }
+
+    pub(super) fn barrier(&self) -> Option<HeldBy> {
+        self.barriers.holding(self.backlog.as_slice().first()?)
     }
 
     /// Counts the messages that were fetched but not finished, whether admitted or not.

@@ -32,7 +32,7 @@ impl Queue {
         if reading.account.stall.is_behind(first.map(|first| first.offset)) {
             reading.detach_backlog();
         }
-        let is_at_barrier = reading.is_at_barrier();
+        let barrier = reading.barrier();
         let Reading { tracker: Some(tracker), account, backlog, epoch, .. } = reading else {
             return;
         };
@@ -54,7 +54,7 @@ impl Queue {
             (None, None) => return,
         };
         let limit = account.limit();
-        let stopped = Stopped { queue, limit, is_at_barrier, lag, offset, key, state };
+        let stopped = Stopped { queue, limit, barrier, lag, offset, key, state };
         cx.report(account.stall.report(stopped, lasting));
     }
 
