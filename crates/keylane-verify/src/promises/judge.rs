@@ -79,6 +79,8 @@ pub(super) struct Judge {
     topic_success: Option<Duration>,
     /// The first key that has begun to fail since then, and since when a second one fails too.
     topic_failures: Option<(&'static str, Option<Duration>)>,
+    /// When that first key began to fail.
+    first_topic_failure: Option<Duration>,
     /// The key of each failed call of a message that has first failed since the last success.
     failed_calls: Vec<&'static str>,
     /// Since when enough such calls, of several keys, show an outage.
@@ -100,6 +102,7 @@ impl Judge {
             allowance: Some(Allowance::new(BURST as usize)),
             topic_success: None,
             topic_failures: None,
+            first_topic_failure: None,
             failed_calls: Vec::new(),
             outage_since: None,
             past_outages: Duration::ZERO,
@@ -135,6 +138,7 @@ impl Judge {
         if record.queue != OTHER_TOPIC {
             self.topic_success = Some(now);
             self.topic_failures = None;
+            self.first_topic_failure = None;
         }
     }
 
@@ -152,7 +156,11 @@ impl Judge {
         now: Duration,
     ) -> Checked {
         let was_outage = record.lone_failures.is_some_and(|(_, last)| self.is_outage(last));
-        if was_outage && self.allowance.is_some() && record.is_overdue(&self.latest) {
+        // The promise excludes a topic that was down while the other one worked.
+        let down_since = self.topic_failures.and_then(|(_, since)| since);
+        let is_topic_down = down_since.is_some() && self.last_success > self.first_topic_failure;
+        let must_give_up = was_outage && !is_topic_down && self.allowance.is_some();
+        if must_give_up && record.is_overdue(&self.latest) {
             return Err(format!(
                 "Liveness: {record:?} is still retried, although nothing succeeds"
             ));
@@ -190,6 +198,7 @@ impl Judge {
             self.failed_calls.extend((!has_failed_before_success).then_some(record.key));
             self.detect_outage(now);
             if self.topic_success <= Some(first) && record.content != Content::Invalid {
+                self.first_topic_failure.get_or_insert(now);
                 let (key, since) = self.topic_failures.get_or_insert((record.key, None));
                 *since = since.or((*key != record.key).then_some(now));
             }
