@@ -361,11 +361,15 @@ fn partitions(topic: &str, keys: &Keys, stats: &KeyStats, spread: &Spread) -> Op
          are ordered only within each"
     );
     let fix = keys.fix_for_spread();
-    // A selected key is a fault if the start would refuse it. The message's own key is one if most
-    // keys occur in several partitions, which suggests that the producer ignores it.
+    // A selected key is a fault if the start would refuse it, or if no value is partitioned. The
+    // message's own key is one if most keys occur in several partitions, which suggests that the
+    // producer ignores it.
     let is_fault = match keys.is_own_key() {
         true => spanning * 2 > repeating && !keys.allows_unique && !keys.allows_spread,
-        false => spread.problem().is_some(),
+        false => {
+            spread.problem().is_some()
+                || (spanning > 1 && spanning == repeating && !keys.allows_spread)
+        }
     };
     let finding = match is_fault {
         true => Finding::fault("partitions", what, fix),
