@@ -24,7 +24,8 @@ use crate::properties::Properties;
 use crate::transactions::{Activity, Failure, STEP_TIMEOUT, Step};
 
 /// The callback that waits for a message's delivery report. An output has a number instead. The
-/// mutex is never contended: it exists because `rdkafka` requires this value to be `Sync`, and a closure need not be.
+/// mutex is never contended: it exists because `rdkafka` requires this value to be `Sync`, and a
+/// closure need not be.
 pub(super) type Delivery = Opaque<Mutex<DeliveryCallback>>;
 
 type DeliveryCallback = Box<dyn FnOnce(Result<(), NotStored>) + Send>;

@@ -71,7 +71,8 @@ impl KafkaSource {
         }
         wake_fetchers(&mut context!(self), self.cluster.leaders());
         let catalog = self.cluster.catalog();
-        let (omitted, read) = queues.into_iter().partition(|it| catalog.is_omitted(it.topic()));
+        let (omitted, read) =
+            queues.into_iter().partition(|queue| catalog.is_omitted(queue.topic()));
         self.keep_unread(omitted);
         self.offsets.add_unopened(&mut self.queues, read);
         self.cluster.set_assigned(&self.queues);

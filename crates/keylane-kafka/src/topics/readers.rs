@@ -40,15 +40,19 @@ impl KafkaTopics {
             crate::inspect::all_groups(&member(ANY_GROUP).assign([(topic, 0)]), LOOKUP_TIMEOUT)?;
         // A group of the new protocol, or without members so far, is listed without a type.
         let groups =
-            list.groups().iter().filter(|it| matches!(it.protocol_type(), "consumer" | ""));
-        let (subscribed, others): (Vec<_>, Vec<_>) = groups.partition(|it| subscribes(it, topic));
+            list.groups().iter().filter(|group| matches!(group.protocol_type(), "consumer" | ""));
+        let (subscribed, others): (Vec<_>, Vec<_>) =
+            groups.partition(|group| subscribes(group, topic));
         let mut readers: Vec<_> = subscribed.iter().map(|group| group.name().to_owned()).collect();
         let others: Vec<_> = others.iter().map(|group| group.name()).collect();
         for groups in others.chunks(LOOKUPS_AT_ONCE) {
             let results: Vec<Result<_, SourceError>> = thread::scope(|scope| {
                 let spawn = |&group| scope.spawn(move || has_offsets(group));
                 let lookups: Vec<_> = groups.iter().map(spawn).collect();
-                lookups.into_iter().map(|it| it.join().expect("a lookup does not panic")).collect()
+                lookups
+                    .into_iter()
+                    .map(|lookup| lookup.join().expect("a lookup does not panic"))
+                    .collect()
             });
             for (group, result) in groups.iter().zip(results) {
                 match result {

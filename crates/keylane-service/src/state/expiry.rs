@@ -160,7 +160,7 @@ fn refusal(group: &str, topic: &str, offsets: &BTreeMap<String, u64>) -> String 
     format!(
         "group {group} has no offsets in topic {topic}, but its state topic last reported {last}: \
          they have expired or were deleted, so messages would be repeated or skipped; choose where \
-         to continue with `keylane reset --group {group} --topic {topic} --new-group --to POSITION` \
-         (earliest, latest, a time, or an offset with --partition)"
+         to continue with `keylane reset --group {group} --topic {topic} --new-group --to \
+         POSITION` (earliest, latest, a time, or an offset with --partition)"
     )
 }

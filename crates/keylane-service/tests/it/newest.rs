@@ -67,12 +67,11 @@ fn spill_is_refused_by_name() {
     );
 }
 
+type Prepare = fn(Service, Route<Seen<QueueId>>) -> (Service, Route<Seen<QueueId>>);
+
 /// Consumes 100 messages of one key in each of the routes `hooks` and `orders`. Returns the number
 /// of calls of each.
-fn calls(
-    all: &[(&str, &str)],
-    prepare: fn(Service, Route<Seen<QueueId>>) -> (Service, Route<Seen<QueueId>>),
-) -> Result<[usize; 2], Error> {
+fn calls(all: &[(&str, &str)], prepare: Prepare) -> Result<[usize; 2], Error> {
     let topic = Topic::new();
     let queues = [queue(0), QueueId::new("orders", 0)];
     topic.script.assign(queues[1]);

@@ -299,6 +299,7 @@ mod tests {
                 "route_by",
                 "customize",
                 "route_only",
+                "derived_routing",
                 "newest_per_key",
                 "order_by",
                 "keep_queue_lanes",

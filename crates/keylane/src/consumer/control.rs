@@ -111,7 +111,8 @@ impl Consumer {
     ///
     /// # Errors
     ///
-    /// If the queue is otherwise not being read, the position is past its end, or the consumer is stopping.
+    /// If the queue is otherwise not being read, the position is past its end, or the consumer
+    /// is stopping.
     pub fn seek(&self, queue: QueueId, to: SeekTo) -> Result<(), ControlError> {
         self.threads.source_loop.lock().seek(queue, to, self.threads.shared.clock.now())
     }

@@ -60,7 +60,7 @@ impl Catalog {
     /// Removes these topics from the patterns. A topic that is subscribed by name is still read.
     pub(super) fn omit(&mut self, topics: &[String]) {
         if !self.patterns.is_empty() {
-            self.omitted.extend(topics.iter().filter(|it| !self.names.contains(it)).cloned());
+            self.omitted.extend(topics.iter().filter(|topic| !self.names.contains(topic)).cloned());
         }
     }
 

@@ -90,7 +90,8 @@ impl Offsets {
             let found = result.iter().flatten().find(|one| one.queue == queue);
             let stamp = found.and_then(|one| Stamp::of(&one.metadata, watermark));
             // A mirror has its own offsets, so another cluster's list may name other messages.
-            if stamp.as_ref().is_some_and(|it| cluster.recreations().is_foreign(&it.topic_id)) {
+            if stamp.as_ref().is_some_and(|stamp| cluster.recreations().is_foreign(&stamp.topic_id))
+            {
                 metadata.clear();
             }
             state.history.on_committed(watermark, metadata);

@@ -81,14 +81,15 @@ impl Offsets {
             return;
         };
         let blocking = Blocking { client, deadline: Instant::now() + timeout };
-        let Some(mut listing) = blocking.retry(|it| it.list(options, cluster.catalog())) else {
+        let Some(mut listing) = blocking.retry(|lookup| lookup.list(options, cluster.catalog()))
+        else {
             return;
         };
         if cluster.catalog().request().is_none() {
             cluster.on_first_listing(Some(listing.clone()));
             listing.retain(|(topic, count)| *count > 0 && cluster.catalog().includes(topic));
         }
-        blocking.retry(|it| it.look_up_ends(&mut listing, &mut self.latest));
+        blocking.retry(|lookup| lookup.look_up_ends(&mut listing, &mut self.latest));
         // No group fences fixed partitions, so a delayed commit could undo their progress.
         if matches!(options.topics, Topics::Subscribe(_)) {
             blocking.commit_ends(&mut self.latest);

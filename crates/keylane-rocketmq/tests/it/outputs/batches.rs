@@ -336,7 +336,7 @@ fn real_broker_stores_copies_of_delayed_messages_with_own_ids_but_no_delayed_out
 fn real_broker_stores_no_output_in_a_topic_whose_type_its_proxy_refuses() {
     let test = "real_broker_stores_no_output_in_a_topic_whose_type_its_proxy_refuses";
     if !real::is_behind_a_proxy() {
-        return keylane_harness::skipped!("{test} needs KEYLANE_ROCKETMQ and a proxy");
+        return keylane_harness::skipped!("{test}: only a proxy checks a topic's type");
     }
     let Some(real) = real(test, 2) else { return };
     let has_all = real::version().starts_with("5.5.");

@@ -11,6 +11,7 @@ fn is_small(at: u64) -> bool {
 }
 
 #[test]
+#[expect(clippy::disallowed_methods, reason = "the backlog must outlast the stop")]
 fn a_stop_that_cannot_finish_the_backlog_levels_until_the_metadata_fits() {
     let script = Script::new();
     script.keep_metadata(400);

@@ -206,11 +206,7 @@ impl Queue {
             (unfinished == 0 || unfinished == cx.shards.kept(reading.epoch.number)) && is_free()
         };
         let backlog = reading.backlog.as_slice();
-        let until = match &cx.config.barrier {
-            Some(is_barrier) => reading.barriers.limit(backlog, is_barrier, is_idle),
-            None => u64::MAX,
-        };
-        let until = until.min(reading.barriers.changes.limit(backlog, cx.config, is_drained));
+        let until = reading.barriers.limit(backlog, cx.config, is_idle, is_drained);
         let (until, span_max) = span.limits(backlog, until, reading.account.span.max());
         let mut admission = Admission {
             until: until.min(marked_to),

@@ -6,7 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use keylane_source::Message;
 
 use self::changes::LaneChanges;
-use crate::config::IsBarrier;
+use crate::config::{Config, IsBarrier};
 use crate::observer::HeldBy;
 use crate::pipeline::shared::user_code::panic_text;
 
@@ -41,8 +41,22 @@ impl Barriers {
     }
 
     /// Returns the offset below which messages of the backlog may be admitted. `is_idle` returns
-    /// whether the queue has nothing in flight.
+    /// whether the queue has nothing in flight, and `is_drained` whether the listener has handled it.
     pub(super) fn limit(
+        &mut self,
+        backlog: &[Message],
+        config: &Config,
+        is_idle: impl Fn() -> bool,
+        is_drained: impl FnOnce() -> bool,
+    ) -> u64 {
+        let until = match &config.barrier {
+            Some(is_barrier) => self.limit_of_barriers(backlog, is_barrier, is_idle),
+            None => u64::MAX,
+        };
+        until.min(self.changes.limit(backlog, config, is_drained))
+    }
+
+    fn limit_of_barriers(
         &mut self,
         backlog: &[Message],
         is_barrier: &IsBarrier,

@@ -164,7 +164,9 @@ mod tests {
             version in prop_oneof![Just(0), any::<u32>()],
             topic_version in prop_oneof![Just(Some(0)), any::<Option<u32>>()],
             topic_routing in any::<Option<u64>>(),
-            numbers in prop::option::of((0..=100_u64, 100..1_u64 << 40, any::<u64>(), any::<u32>())),
+            numbers in prop::option::of(
+                (0..=100_u64, 100..1_u64 << 40, any::<u64>(), any::<u32>())
+            ),
             text in "[ -~]{1,80}",
         ) {
             let check = numbers.map(|(from, to, messages, sum)| check(from, to, messages, sum));

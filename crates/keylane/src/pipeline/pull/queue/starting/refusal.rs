@@ -27,11 +27,11 @@ pub(super) fn has_exactly_once_outputs(cx: &mut StepContext<'_>) -> bool {
 
 fn describe(queue: QueueId, watermark: Watermark) -> String {
     format!(
-        "the routing has changed while its commit lists finished messages, and repeating them would \
-         store their outputs twice. Either run the previous release until no key is stuck, stop all \
-         members gracefully, and then deploy. Or accept the duplicates, and seek to offset \
-         {watermark}: with `Consumer::seek`, with `keylane seek --partition {queue} --to {watermark}` \
-         for a service, or by resetting the stopped group to that offset"
+        "the routing has changed while its commit lists finished messages, and repeating them \
+         would store their outputs twice. Either run the previous release until no key is stuck, \
+         stop all members gracefully, and then deploy. Or accept the duplicates, and seek to \
+         offset {watermark}: with `Consumer::seek`, with `keylane seek --partition {queue} --to \
+         {watermark}` for a service, or by resetting the stopped group to that offset"
     )
 }
 
