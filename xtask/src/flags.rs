@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use xtask::brokers::{Access, Broker, Place};
+use xtask::lab_flags::LabFlags;
 use xtask::outcome::{EXIT_STATUS, Ended, Failure};
 
 use crate::ci::Depth;
@@ -43,6 +44,7 @@ pub(crate) enum Task {
     /// Repeatedly kills a process that produces and consumes, and checks that nothing was lost
     Crash(Passed),
     Integration(IntegrationFlags),
+    Lab(LabFlags),
     /// Compares Keylane with Parallel Consumer, Decaton or RocketMQ's Java client on the same broker
     Peers(Passed),
     Figures(FiguresFlags),

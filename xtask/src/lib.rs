@@ -6,6 +6,7 @@ pub mod brokers;
 pub mod engine;
 pub mod folders;
 pub mod help;
+pub mod lab_flags;
 pub mod outcome;
 pub mod system;
 pub mod text;

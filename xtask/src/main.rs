@@ -16,6 +16,7 @@ mod tidy;
 mod ci;
 mod faults;
 mod integration;
+mod lab;
 mod release;
 mod releases;
 mod report;
@@ -48,6 +49,7 @@ fn run(task: Task) -> outcome::Ended {
         Task::Sim(flags) => sim::run(&flags),
         Task::Faults(flags) => faults::run(&flags),
         Task::Integration(flags) => integration::run(&flags),
+        Task::Lab(flags) => lab::run(&flags),
         Task::Dist(flags) => dist::run(&flags),
         Task::Release(flags) => release::run(&flags),
     }

@@ -34,8 +34,5 @@ pub(crate) enum Task {
     Peer(MemberFlags),
     #[cfg(any(feature = "kafka", feature = "rocketmq"))]
     #[command(hide = true)]
-    GroupMember(crate::peers::GroupMemberFlags),
-    #[cfg(any(feature = "kafka", feature = "rocketmq"))]
-    #[command(hide = true)]
     Copier(crate::peers::CopierFlags),
 }

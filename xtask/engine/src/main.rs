@@ -35,8 +35,6 @@ fn main() -> ExitCode {
         Task::Peers(flags) => peers::run(&flags),
         Task::Peer(flags) => peers::run_member(&flags),
         #[cfg(any(feature = "kafka", feature = "rocketmq"))]
-        Task::GroupMember(flags) => peers::run_group_member(&flags),
-        #[cfg(any(feature = "kafka", feature = "rocketmq"))]
         Task::Copier(flags) => peers::run_copier(&flags),
     })
 }

@@ -8,24 +8,16 @@
 //!
 //! An [`Arena`] defines one comparison on one broker, and has its own file.
 
-#[cfg(feature = "rocketmq")]
-mod cluster;
 #[cfg(any(feature = "kafka", feature = "rocketmq"))]
 mod contest;
 #[cfg(feature = "kafka")]
 mod decaton;
-#[cfg(any(feature = "kafka", feature = "rocketmq"))]
-mod degraded;
-#[cfg(any(feature = "kafka", feature = "rocketmq"))]
-mod handover;
 #[cfg(feature = "kafka")]
 mod kafka;
 mod measured;
 mod member;
 #[cfg(any(feature = "kafka", feature = "rocketmq"))]
 mod outputs;
-#[cfg(any(feature = "kafka", feature = "rocketmq"))]
-mod relay;
 mod report;
 #[cfg(feature = "rocketmq")]
 mod rocketmq;
@@ -49,8 +41,6 @@ use measured::Measured;
 use report::Run;
 use windows::{Schedule, Windows};
 
-#[cfg(any(feature = "kafka", feature = "rocketmq"))]
-pub(crate) use handover::{GroupMemberFlags, run_member as run_group_member};
 pub(crate) use member::{MemberFlags, run as run_member};
 #[cfg(any(feature = "kafka", feature = "rocketmq"))]
 pub(crate) use outputs::{CopierFlags, run_copier};
@@ -82,17 +72,14 @@ pub(crate) struct PeersFlags {
     /// Prints one JSON object per run
     #[arg(long)]
     pub(crate) json: bool,
-    /// With --what speed, outputs, handover, round-trip or degraded, runs only the cases that match
-    /// one of these patterns, such as stop-zipf,join-2s-state. A case matches if its name has every
+    /// With --what speed, outputs or round-trip, runs only the cases that match
+    /// one of these patterns, such as 4queues-zipf,1ms. A case matches if its name has every
     /// word of the pattern. A pattern without a match prints the names
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     pub(crate) cases: Vec<String>,
     /// With --what round-trip, also draws throughput by round-trip time into this SVG file
     #[arg(long, value_name = "FILE")]
     pub(crate) chart: Option<PathBuf>,
-    /// With --what degraded, runs Keylane's members from this other build of xtask-engine
-    #[arg(long, value_name = "PROGRAM")]
-    pub(crate) members: Option<PathBuf>,
 }
 
 /// The comparisons that `--what` selects.
@@ -104,14 +91,8 @@ pub(crate) enum Compared {
     Outputs,
     /// Speed compared with LINE's Decaton (Kafka only)
     Decaton,
-    /// Redeliveries and pauses when a member stops, joins or is killed, compared with the broker's
-    /// usual client; one round
-    Handover,
     /// Throughput by round-trip time to the broker, on a temporary cluster (RocketMQ only)
     RoundTrip,
-    /// Stalls and repeats behind a bad network or with one broker in trouble, compared with the
-    /// broker's usual client, on a temporary cluster; one round
-    Degraded,
 }
 
 /// The workload and the concurrency that all contestants of a comparison get.
@@ -186,14 +167,10 @@ struct Printed {
 
 /// Runs `cargo xtask peers`.
 pub(crate) fn run(flags: &PeersFlags) -> Ended {
-    use Compared::{Decaton, Degraded, Handover, Outputs, RoundTrip, Speed};
-    let has_cases = matches!(flags.what, Speed | Outputs | Handover | RoundTrip | Degraded);
+    use Compared::{Decaton, Outputs, RoundTrip, Speed};
+    let has_cases = matches!(flags.what, Speed | Outputs | RoundTrip);
     if !flags.cases.is_empty() && !has_cases {
-        let text = "--cases needs --what speed, outputs, handover, round-trip or degraded";
-        return Err(Failure::usage(text));
-    }
-    if flags.members.is_some() && flags.what != Degraded {
-        return Err(Failure::usage("--members needs --what degraded"));
+        return Err(Failure::usage("--cases needs --what speed, outputs or round-trip"));
     }
     if flags.chart.is_some() && flags.what != RoundTrip {
         return Err(Failure::usage("--chart needs --what round-trip"));
@@ -206,9 +183,7 @@ pub(crate) fn run(flags: &PeersFlags) -> Ended {
         Speed => arena(flags.broker)?,
         Decaton => decaton_arena(flags.broker)?,
         Outputs => return run_outputs(flags),
-        Handover => return run_handover(flags),
         RoundTrip => return run_round_trip(flags),
-        Degraded => return run_degraded(flags),
     };
     let class_path = arena.build_java(flags.broker)?;
     let settings = select(arena.settings(flags.quick), Setting::name, &flags.cases)?;
@@ -315,26 +290,6 @@ fn run_outputs(flags: &PeersFlags) -> Ended {
     }
     #[cfg(any(feature = "kafka", feature = "rocketmq"))]
     return outputs::run(flags);
-    #[cfg(not(any(feature = "kafka", feature = "rocketmq")))]
-    Err(crate::again::with(flags.broker.name()))
-}
-
-fn run_handover(flags: &PeersFlags) -> Ended {
-    if flags.json || flags.quick || flags.rounds.is_some() {
-        return Err(Failure::usage("--what handover takes no --json, --quick or --rounds"));
-    }
-    #[cfg(any(feature = "kafka", feature = "rocketmq"))]
-    return handover::run(flags.broker, &flags.cases);
-    #[cfg(not(any(feature = "kafka", feature = "rocketmq")))]
-    Err(crate::again::with(flags.broker.name()))
-}
-
-fn run_degraded(flags: &PeersFlags) -> Ended {
-    if flags.json || flags.rounds.is_some() {
-        return Err(Failure::usage("--what degraded takes no --json or --rounds"));
-    }
-    #[cfg(any(feature = "kafka", feature = "rocketmq"))]
-    return degraded::run(flags);
     #[cfg(not(any(feature = "kafka", feature = "rocketmq")))]
     Err(crate::again::with(flags.broker.name()))
 }

@@ -73,15 +73,6 @@ impl Built {
         Self::program("xtask-engine")
     }
 
-    /// Builds `xtask-engine` with a feature. Cargo builds a package's programs for its integration
-    /// tests.
-    pub(crate) fn engine_with(feature: &str) -> Ended<Self> {
-        let messages = build(&["--test", "it", "--features", &format!("xtask-engine/{feature}")])?;
-        let mut programs = listed(&messages, Kind::Program)?.into_iter();
-        let found = programs.find(|built| built.name == "xtask-engine");
-        found.ok_or_else(|| Failure::Broken("there is no program xtask-engine".to_owned()))
-    }
-
     /// The program with this name.
     pub(crate) fn program(name: &str) -> Ended<Self> {
         let found = Self::all(Kind::Program)?.into_iter().find(|built| built.name == name);

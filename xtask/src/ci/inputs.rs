@@ -17,6 +17,7 @@ const NONE: Stages = Only("");
 /// The stages that read the whole repository, and so are affected by every file.
 const ALWAYS: &str = "format,tidy,clippy,docs,test,compat,scenarios,systems";
 const SIMULATOR: Stages = Only("sim,flow,saturation,planted,loom,instructions,fresh-seeds");
+const LAB: Stages = Only("narrow,lab-sample,workloads,handover,degraded");
 /// The stages affected by the service and the command. They include the simulator, which compiles
 /// in the defaults of the service and the forwarder.
 const ABOVE_ADAPTORS: Stages = AllBut(
@@ -49,6 +50,7 @@ const RULES: &[(&str, Stages)] = &[
     ("crates/example-bank/", Only("bank")),
     ("crates/keylane-docs/", Only("examples,pages,bank")),
     ("crates/keylane-fuzz/", Only("fuzz")),
+    ("crates/keylane-lab/", LAB),
     ("crates/keylane-verify/goals.tsv", Only("sim,flow,saturation")),
     ("crates/keylane-verify/seeds.txt", Only("sim,planted")),
     ("crates/keylane-verify/", SIMULATOR),
@@ -80,12 +82,11 @@ const RULES: &[(&str, Stages)] = &[
     ),
     ("crates/keylane-cli/", ABOVE_ADAPTORS),
     ("xtask/engine/data/", Only("load,readme,benches,examples,rocketmq")),
-    ("xtask/engine/", Only("load,readme,crash,fuzz,handover,narrow,degraded")),
+    ("xtask/engine/", Only("load,readme,crash,fuzz")),
     ("xtask/src/ci/compat.rs", NONE),
-    ("xtask/src/ci/degraded.rs", Only("narrow,degraded")),
     ("xtask/src/ci/dist", Only("dist,deploy")),
-    ("xtask/src/ci/handover.rs", Only("handover,degraded")),
     ("xtask/src/ci/inputs.rs", NONE),
+    ("xtask/src/ci/lab.rs", LAB),
     ("xtask/src/ci/oldest.rs", Only("oldest")),
     ("xtask/src/ci/pages", Only("pages,dist")),
     ("xtask/src/ci/pipelines", Only("pipeline")),
@@ -99,6 +100,7 @@ const RULES: &[(&str, Stages)] = &[
     ("xtask/src/figures", NONE),
     ("xtask/src/integration/kafka", Only("kafka,chaos")),
     ("xtask/src/integration/rocketmq", Only("rocketmq")),
+    ("xtask/src/lab", LAB),
     ("xtask/src/release.rs", NONE),
     ("xtask/src/release/", NONE),
     ("xtask/src/report.rs", Only("handover,degraded")),

@@ -3,10 +3,9 @@
 use xtask::brokers::RocketmqVersion::{Before5, Latest, V5_5};
 
 use super::{
-    Depth, Done, balancers, benches, browser, code, compat, crash, degraded, deny, dist, examples,
-    features, fuzz, handover, install, instructions, load, loom, memcheck, oldest, pages,
-    pipelines, planted, prometheus, publish, receivers, scenarios, schemas, sim, site, systems,
-    tests,
+    Depth, Done, balancers, benches, browser, code, compat, crash, deny, dist, examples, features,
+    fuzz, install, instructions, lab, load, loom, memcheck, oldest, pages, pipelines, planted,
+    prometheus, publish, receivers, scenarios, schemas, sim, site, systems, tests,
 };
 use crate::flags::CiFlags;
 use crate::integration::{kafka::stages as kafka, rocketmq::stages as rocketmq};
@@ -96,7 +95,8 @@ const STAGES: &[Stage] = &[
     stage(Short, "load", "the load generator, its JSON checked", load::run),
     stage(Short, "benches", "memory is bounded; in the long form, every benchmark", benches::run),
     stage(Short, "crash", "kill -9 and restart", crash::run),
-    stage(Short, "rocketmq-narrow", "a backlog behind a narrow link", degraded::narrow_link),
+    stage(Short, "rocketmq-narrow", "a backlog behind a narrow link", lab::narrow_link),
+    stage(Short, "lab-sample", "each kind of listener in a group, on both brokers", lab::sample),
     stage(Short, "receivers", "keylane forward against Python", receivers::run),
     stage(Short, "kafka-shared", "adaptor, engine and command on one broker", kafka::shared),
     second("rocketmq-5.3-shared", "the same", |depth| rocketmq::shared(Latest, depth)),
@@ -125,8 +125,9 @@ const STAGES: &[Stage] = &[
     stage(Release, "bank", "the database recipes through faults, on both brokers", examples::bank),
     stage(Release, "dist", "the tarball, the wheel and the image, without Rust", dist::run),
     stage(Release, "readme", "the README's first command", load::readme),
-    alone("handover", "stops, joins and kills, beside the usual clients", handover::run),
-    alone("degraded", "bad networks and troubled brokers, beside the same", degraded::run),
+    alone("workloads", "ordinary workloads, beside the latest release", lab::workloads),
+    alone("handover", "stops, joins and kills, beside the usual clients", lab::handover),
+    alone("degraded", "bad networks and troubled brokers, beside the same", lab::degraded),
     alone("rocketmq-5.3-proxy", "two brokers", |depth| rocketmq::proxy(Latest, depth)),
     alone("kafka-state", "a state topic, also beside an earlier release", kafka::state),
     alone("kafka-faults", "the fault matrix on three nodes", kafka::faults),

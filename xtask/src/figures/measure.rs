@@ -9,7 +9,7 @@ use xtask::brokers::{Broker, Place};
 
 use super::list::{DATABASES, Measurement, Method, Program};
 use crate::ci::built::{Built, Kind, listed};
-use crate::ci::handover::report_file;
+use crate::ci::lab::report_file;
 use crate::ci::shell::{cargo, output};
 use crate::flags::CiFlags;
 use crate::folders::root;

@@ -40,8 +40,14 @@ const MODES: [&str; 3] = [
 
 /// The crates that are not published. The other crates must not refer to `docs/`, because their
 /// packages do not contain it.
-const UNPUBLISHED: [&str; 5] =
-    ["example-bank", "keylane-docs", "keylane-fuzz", "keylane-harness", "keylane-verify"];
+const UNPUBLISHED: [&str; 6] = [
+    "example-bank",
+    "keylane-docs",
+    "keylane-fuzz",
+    "keylane-harness",
+    "keylane-lab",
+    "keylane-verify",
+];
 
 /// Returns all violations in one file.
 pub(super) fn check(file: &str, text: &str) -> Vec<Finding> {

@@ -18,13 +18,14 @@ use std::time::{Duration, Instant};
 
 use keylane_source::QueueId;
 
-use super::cluster::Cluster;
-use super::relay::{Link, Relay};
 use super::windows::{self, Schedule};
 use super::{Entry, PeersFlags, Printed, contest, member, printed, rocketmq, unique_name, write};
 use crate::brokers::{Access, Broker};
 use crate::outcome::{Ended, Failure, say};
 use case::{CALL, Case, Client, Program, Variant};
+use keylane_lab::cluster::Cluster;
+use keylane_lab::links::{Link, Relay};
+use keylane_source::Watermark;
 use results::Row;
 
 const SCHEDULE: Schedule = Schedule { warm_up_s: 3, window_s: 1, rounds: 3 };
@@ -81,7 +82,7 @@ impl Bench {
         let group = unique_name("g");
         let within = self.schedule.time_limit();
         let entry = Entry { setting: &setting, topic: &topic, group: &group, within };
-        self.cluster.create_group(&entry)?;
+        self.create_group(&entry)?;
         let command = self.command(Client::KeySharded, self.cluster.proxy(), &entry);
         entry.run("the warm-up", command).map(drop)
     }
@@ -101,7 +102,7 @@ impl Bench {
         };
         let setting = case.setting(messages);
         let entry = Entry { setting: &setting, topic: &topic, group: &unique_name("g"), within };
-        self.cluster.create_group(&entry)?;
+        self.create_group(&entry)?;
 
         let link = Link::unlimited(Duration::from_millis(case.round_trip_ms.into()));
         let relay = self.relay(case, &link)?;
@@ -151,6 +152,15 @@ impl Bench {
         };
         Relay::start(Broker::Rocketmq, &servers, link)
             .map_err(|error| Failure::other("start the relay", error))
+    }
+
+    /// Creates a group that starts at the first message.
+    fn create_group(&self, entry: &Entry<'_>) -> Ended {
+        self.cluster.register_group(entry.group)?;
+        let client = self.cluster.client();
+        let route = client.route(entry.topic).map_err(rocketmq::failed("find the topic"))?;
+        let commit = |queue: &_| client.commit(entry.group, *queue, Watermark::ZERO);
+        route.readable().iter().try_for_each(commit).map_err(rocketmq::failed("store the start"))
     }
 
     fn command(&self, client: Client, address: &str, entry: &Entry<'_>) -> Command {

@@ -12,8 +12,8 @@ use super::copier::Copier;
 use super::{Bench, Case, Way};
 use crate::brokers::Broker;
 use crate::outcome::{Ended, Failure, say};
-use crate::peers::relay::{Link, Relay};
 use crate::peers::timed::now_us;
+use keylane_lab::links::{Link, Relay};
 
 const WARM_UP: Duration = Duration::from_secs(1);
 const MEASURED: Duration = Duration::from_secs(12);

@@ -1,0 +1,26 @@
+//! Runs consumer groups as processes on real brokers, and judges their calls.
+//!
+//! | part | job |
+//! | --- | --- |
+//! | `brokers` | starts a temporary cluster, and creates, fills and reads its topics |
+//! | `members` | starts, stops and kills the processes of a group: this tree's, a release's or a stock client's |
+//! | [`links`] | delays, narrows or cuts a member's connections |
+//! | `judge` | finds loss, disorder, overlaps, repeats and waits in the calls and the stored outputs |
+//! | `driver` | runs a scenario, which is a list of steps over traffic and a listener |
+//!
+//! `suites` has what `cargo xtask lab` runs.
+#![forbid(unsafe_code)]
+#![cfg_attr(not(feature = "suites"), expect(dead_code, reason = "the benchmarks need few parts"))]
+
+#[cfg(feature = "suites")]
+mod brokers;
+pub mod cluster;
+#[cfg(feature = "suites")]
+mod driver;
+#[cfg(feature = "suites")]
+mod judge;
+pub mod links;
+#[cfg(feature = "suites")]
+mod members;
+#[cfg(feature = "suites")]
+pub mod suites;
