@@ -49,6 +49,9 @@ const RENAMED: &[(&str, Option<&str>)] = &[
     ("KafkaSourceBuilder::set", Some("kafka.properties")),
     ("KafkaSourceBuilder::properties", Some("kafka.properties_file")),
     ("KafkaSourceBuilder::outputs", Some("kafka.transactional_id")),
+    ("KafkaSourceBuilder::output_producer", Some("kafka.producer_properties")),
+    // It only makes the compiler name the upgrade step.
+    ("KafkaSourceBuilder::enable_outputs", None),
     ("KafkaSourceBuilder::oauth_token", None),
     ("KafkaProducerBuilder::set", Some("kafka.producer_properties")),
     ("KafkaProducerBuilder::properties", Some("kafka.properties_file")),

@@ -283,7 +283,6 @@ fn replies_refuse_loops_and_unsupported_settings() {
         ("KAFKA --topic t --state-topic out", "", "must differ"),
         ("KAFKA --topic t --batch 2", "", "conflicts with batch"),
         ("KAFKA --topic t", "mode = 'concurrent'", "order per key"),
-        ("KAFKA --topic t", "kafka.enable_outputs = true", "is now kafka.exactly_once"),
         ("--rocketmq ADDRESS --topic t --batch 2", "", "conflicts with batch"),
     ] {
         std::fs::write(shell.path("forward.toml"), settings).unwrap();
@@ -292,4 +291,8 @@ fn replies_refuse_loops_and_unsupported_settings() {
         let command = format!("forward {usual} {options}").replace("ADDRESS", &address.to_string());
         shell.fails(&command, 2, expected);
     }
+    std::fs::write(shell.path("forward.toml"), "kafka.enable_outputs = true").unwrap();
+    let usual = "--config forward.toml --group g --topic t --admin false --probes false";
+    let command = format!("forward {usual} --kafka {address} --to http://{address}");
+    shell.fails(&command, 2, "is now kafka.exactly_once");
 }
