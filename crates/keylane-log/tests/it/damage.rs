@@ -40,7 +40,7 @@ fn payloads(folder: &Path) -> Vec<String> {
 
 /// A batch that was only partly written before a crash is dropped, and later appends survive.
 #[test]
-fn scenario_27_a_torn_batch_is_dropped_and_appending_goes_on_where_it_began() {
+fn a_torn_batch_is_dropped_and_the_next_append_takes_its_place() {
     let folder = tempfile::tempdir().unwrap();
     let torn = tempfile::tempdir().unwrap();
     let log = Log::open(folder.path()).unwrap();

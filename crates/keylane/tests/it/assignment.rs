@@ -12,7 +12,7 @@ fn place(rig: &Rig, which: impl Fn(&Call) -> bool) -> usize {
 }
 
 #[test]
-fn scenario_07_what_an_earlier_epoch_finishes_late_is_counted_and_nothing_else() {
+fn a_late_result_of_an_earlier_epoch_is_only_counted() {
     let rig = Rig::with_queues(0);
     rig.script.start_at(q(1), crate::support::position(200));
     rig.script.store(q(1), crate::support::watermark(200));
@@ -64,7 +64,7 @@ fn scenario_07_what_an_earlier_epoch_finishes_late_is_counted_and_nothing_else()
 }
 
 #[test]
-fn scenario_09_a_revoke_waits_for_what_runs_and_commits_it_while_polling_goes_on() {
+fn a_revocation_commits_the_running_calls_while_polling_continues() {
     let rig = Rig::with_queues(2);
     rig.produce_all(q(0), (0..8).map(|n| (n % 4).to_string()));
     let latch = Latch::new();

@@ -15,7 +15,7 @@ fn first_waits(rig: &Rig) -> (Latch, impl keylane::IntoListener + use<>) {
 }
 
 #[test]
-fn scenario_11_a_message_larger_than_the_budget_is_admitted_alone() {
+fn a_message_larger_than_the_budget_is_admitted_alone() {
     let rig = Rig::with_queues(1);
     let sized = |n: u64| {
         let bytes = if n == 10 { 3 << 19 } else { 100 };
@@ -74,7 +74,7 @@ fn a_message_that_waits_for_other_queues_is_named() {
     rig.stop(&consumer);
 }
 
-fn scenario_12(fetch_max: usize) {
+fn retry_within_a_full_span(fetch_max: usize) {
     let rig = Rig::with_queues(0);
     rig.script.start_at(q(0), position(1));
     rig.script.store(q(0), crate::support::watermark(1));
@@ -101,17 +101,17 @@ fn scenario_12(fetch_max: usize) {
 }
 
 #[test]
-fn scenario_12_a_retry_does_not_wait_for_the_span_that_it_fills() {
-    scenario_12(5);
+fn a_retry_does_not_wait_for_the_span_that_it_fills() {
+    retry_within_a_full_span(5);
 }
 
 #[test]
-fn scenario_12_nor_when_the_fetch_does_not_divide_it() {
-    scenario_12(3);
+fn a_retry_does_not_wait_for_a_span_that_is_no_multiple_of_the_fetch() {
+    retry_within_a_full_span(3);
 }
 
 #[test]
-fn scenario_13_a_full_budget_does_not_stop_the_polling() {
+fn a_full_budget_does_not_stop_the_polling() {
     let rig = Rig::with_queues(1);
     rig.script.ignore_pause(q(0), true);
     let (latch, listener) = first_waits(&rig);
@@ -189,7 +189,7 @@ fn while_large_messages_wait_nothing_else_is_fetched() {
 
 /// Checks only that the other keys make progress, not how fast they are.
 #[test]
-fn scenario_14_a_stuck_key_stops_nobody_who_does_not_need_its_shard() {
+fn a_stuck_key_delays_no_key_of_another_shard() {
     let rig = Rig::with_queues(5);
     let free = |n: u32| (n % 99 * 4 + n % 3 + 1).to_string();
     rig.produce_all(q(0), (0..1_000).map(|_| "0"));
@@ -219,7 +219,7 @@ fn scenario_14_a_stuck_key_stops_nobody_who_does_not_need_its_shard() {
 }
 
 #[test]
-fn scenario_24_a_batch_that_cannot_fill_is_delivered_all_the_same() {
+fn a_batch_that_cannot_fill_is_still_delivered() {
     let rig = Rig::with_queues(1);
     let builder = rig.builder().shards(1).channel_capacity(16).batch_max(64).linger(200 * MS);
     let consumer = builder.start(rig.batches(|_| Ok(BatchOutcome::Done))).unwrap();

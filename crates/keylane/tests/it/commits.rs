@@ -33,7 +33,7 @@ fn latched(
 }
 
 #[test]
-fn scenario_04_a_commit_never_passes_a_running_message() {
+fn a_commit_never_passes_a_running_message() {
     let rig = Rig::with_queues(0);
     rig.script.start_at(q(0), position(28));
     rig.script.store(q(0), watermark(28));
@@ -62,7 +62,7 @@ fn scenario_04_a_commit_never_passes_a_running_message() {
 }
 
 #[test]
-fn scenario_04_a_crash_before_the_slowest_is_done_loses_nothing() {
+fn a_crash_before_the_slowest_call_ends_loses_nothing() {
     let rig = Rig::with_queues(0);
     rig.script.start_at(q(0), position(28));
     rig.script.store(q(0), watermark(28));
@@ -86,7 +86,7 @@ fn scenario_04_a_crash_before_the_slowest_is_done_loses_nothing() {
 }
 
 #[test]
-fn scenario_05_a_commit_passes_holes_and_the_markers_behind_the_last_message() {
+fn a_commit_passes_holes_and_the_markers_behind_the_last_message() {
     let rig = Rig::with_queues(2);
     let of_lane = |n: u64| Message::new(q(0), offset(n)).with_key((n / 2).to_string());
     rig.script.append(q(0), [0, 2, 4, 6].map(of_lane));
@@ -127,7 +127,7 @@ fn scenario_05_a_commit_passes_holes_and_the_markers_behind_the_last_message() {
 }
 
 #[test]
-fn scenario_06_the_last_message_before_silence_is_committed_once_and_not_repeated() {
+fn the_last_message_before_silence_is_committed_once_and_not_repeated() {
     let rig = Rig::with_queues(0);
     rig.script.start_at(q(0), position(100));
     rig.script.store(q(0), watermark(100));

@@ -124,7 +124,7 @@ impl keylane::Listener for Never {
 type Wrong = (fn(ConsumerBuilder) -> ConsumerBuilder, &'static str);
 
 #[test]
-fn scenario_23_sizes_of_zero_and_beyond_are_rejected_by_a_sentence() {
+fn sizes_of_zero_or_above_their_limits_are_rejected_with_a_reason() {
     let all: [Wrong; 19] = [
         (|b| b.shards(0), "option shards is 0; allowed: 1..=4096"),
         (|b| b.shards(1_000_000), "option shards is 1000000; allowed: 1..=4096"),
@@ -174,7 +174,7 @@ fn scenario_23_sizes_of_zero_and_beyond_are_rejected_by_a_sentence() {
 }
 
 #[test]
-fn scenario_23_times_of_zero_and_beyond_are_rejected_by_a_sentence() {
+fn times_of_zero_or_above_their_limits_are_rejected_with_a_reason() {
     let day = 24 * 3_600 * SECOND;
     assert_eq!(
         rejected(|b| b.commit_interval(Duration::ZERO)),
@@ -229,7 +229,7 @@ fn what_does_not_fit_together_is_rejected_by_a_sentence() {
 }
 
 #[test]
-fn scenario_23_ones_everywhere_are_accepted_and_work() {
+fn a_consumer_works_with_every_size_set_to_one() {
     let rig = Rig::with_queues(1);
     rig.produce_all(q(0), (0..100).map(|n| n.to_string()));
     let policy = FailurePolicy::default().backoff(MS, MS).attempts_max(1).then(Exhausted::Skip);

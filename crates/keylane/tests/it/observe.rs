@@ -17,7 +17,7 @@ fn stuck(rig: &Rig) -> (Latch, impl keylane::IntoListener + use<>) {
 }
 
 #[test]
-fn scenario_25_lag_is_never_negative_and_absent_where_it_is_unknown() {
+fn lag_is_never_negative_and_absent_where_it_is_unknown() {
     let rig = Rig::with_queues(0);
     // q0: the reported end is stale, and lies below the committed offset.
     rig.script.start_at(q(0), position(1_030));

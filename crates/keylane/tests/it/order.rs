@@ -9,7 +9,7 @@ use keylane::{BatchOutcome, Outcome};
 use crate::support::{Rig, by_number, q};
 
 #[test]
-fn scenario_01_keys_of_different_queues_are_different_lanes_on_one_shard() {
+fn keys_of_different_queues_are_different_lanes_on_one_shard() {
     let rig = Rig::with_queues(3);
     for index in 0..3 {
         rig.produce_all(q(index), (0..333).map(|offset| format!("key-{}", offset % 10)));
@@ -44,7 +44,7 @@ fn scenario_01_keys_of_different_queues_are_different_lanes_on_one_shard() {
 }
 
 #[test]
-fn scenario_02_a_failure_inside_a_batch_holds_back_its_key_alone() {
+fn a_failure_inside_a_batch_holds_back_only_its_key() {
     let rig = Rig::with_queues(1);
     rig.produce_all(q(0), (0..10).map(|offset| if offset % 2 == 0 { "A" } else { "B" }));
     let failing = rig.clone();
@@ -79,7 +79,7 @@ fn scenario_02_a_failure_inside_a_batch_holds_back_its_key_alone() {
 }
 
 #[test]
-fn scenario_03_one_key_is_on_one_thread_whichever_queue_it_comes_from() {
+fn one_key_is_on_one_thread_whichever_queue_it_comes_from() {
     let rig = Rig::with_queues(2);
     (0..2).for_each(|index| _ = rig.produce_all(q(index), (0..5_000).map(|_| "acct-7")));
     let inside = Arc::new(AtomicUsize::new(0));
@@ -107,7 +107,7 @@ fn scenario_03_one_key_is_on_one_thread_whichever_queue_it_comes_from() {
 }
 
 #[test]
-fn scenario_03_a_fixed_hash_places_keys_the_same_in_each_life() {
+fn a_fixed_hash_gives_keys_the_same_shards_after_a_restart() {
     let places = || {
         let rig = Rig::with_queues(1);
         rig.produce_all(q(0), (0..1_000).map(|key| key.to_string()));

@@ -18,7 +18,7 @@ impl Drop for Bomb {
 }
 
 /// Makes offset 7 always panic in this way, and expects three attempts and then a dead letter.
-fn scenario_37(text: &str, panic: impl Fn() + Send + Sync + 'static) {
+fn assert_contained(text: &str, panic: impl Fn() + Send + Sync + 'static) {
     let rig = Rig::with_queues(1);
     rig.produce_all(q(0), (0..1_000).map(|n| (n % 100).to_string()));
     let letters = Letters::default();
@@ -49,35 +49,35 @@ fn scenario_37(text: &str, panic: impl Fn() + Send + Sync + 'static) {
 }
 
 #[test]
-fn scenario_37_a_panic_with_a_text() {
-    scenario_37("seven is unlucky", || panics("seven is unlucky"));
+fn a_panic_with_a_literal_text_is_contained() {
+    assert_contained("seven is unlucky", || panics("seven is unlucky"));
 }
 
 #[test]
-fn scenario_37_a_panic_with_a_made_up_text() {
-    scenario_37("7 is unlucky", || panics(format!("{} is unlucky", 7)));
+fn a_panic_with_a_formatted_text_is_contained() {
+    assert_contained("7 is unlucky", || panics(format!("{} is unlucky", 7)));
 }
 
 #[test]
-fn scenario_37_a_panic_with_another_payload() {
-    scenario_37("(non-string payload)", || panics(7_u64));
+fn a_panic_with_another_payload_is_contained() {
+    assert_contained("(non-string payload)", || panics(7_u64));
 }
 
 #[test]
-fn scenario_37_a_panic_whose_payload_panics_when_it_is_dropped() {
-    scenario_37("(non-string payload)", || panics(Bomb));
+fn a_panic_whose_payload_panics_when_it_is_dropped_is_contained() {
+    assert_contained("(non-string payload)", || panics(Bomb));
 }
 
 #[test]
-fn scenario_37_a_panic_that_goes_through_the_hook() {
-    scenario_37("an index out of range", || panic!("an index out of range"));
+fn a_panic_that_goes_through_the_hook_is_contained() {
+    assert_contained("an index out of range", || panic!("an index out of range"));
 }
 
 #[test]
-fn scenario_37_a_panic_while_a_lock_of_the_users_is_held() {
+fn a_panic_under_the_users_lock_is_contained() {
     let state = Arc::new(Mutex::new(0_u64));
     let poisoned = Arc::clone(&state);
-    scenario_37("seven is unlucky", move || {
+    assert_contained("seven is unlucky", move || {
         let _guard = state.lock();
         panics("seven is unlucky");
     });

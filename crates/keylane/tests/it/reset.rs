@@ -26,7 +26,7 @@ fn recreated() -> Rig {
 }
 
 #[test]
-fn scenario_28_out_of_range_starts_over_and_commits_what_is_lower() {
+fn an_offset_out_of_range_restarts_its_queue_and_commits_lower_offsets() {
     let rig = recreated();
     let consumer = rig.builder().start(rig.done()).unwrap();
     rig.script.wait_for("the lower commit", |state| state.committed(q(2)) == Some(watermark(684)));
@@ -49,7 +49,7 @@ fn scenario_28_out_of_range_starts_over_and_commits_what_is_lower() {
 }
 
 #[test]
-fn scenario_28_out_of_range_may_end_the_queue_and_leaves_the_others_alone() {
+fn an_offset_out_of_range_can_end_its_queue_but_no_other() {
     let rig = recreated();
     let builder = rig.builder().out_of_range(OutOfRange::Fail);
     let consumer = builder.start(rig.done()).unwrap();
@@ -186,7 +186,7 @@ fn a_topic_that_is_made_anew_starts_over() {
 }
 
 #[test]
-fn scenario_30_a_look_up_that_fails_is_not_the_answer_none() {
+fn a_failed_lookup_does_not_count_as_an_absent_offset() {
     let rig = Rig::new();
     rig.script.start_at(q(0), position(15_619));
     rig.script.store(q(0), watermark(15_619));

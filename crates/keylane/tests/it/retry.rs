@@ -13,7 +13,7 @@ fn three(then: Exhausted) -> FailurePolicy {
     FailurePolicy::default().backoff(MS, MS).attempts_max(3).then(then)
 }
 
-fn scenario_20(retries: u32) {
+fn retry_before_later_messages(retries: u32) {
     let rig = Rig::with_queues(1);
     rig.produce_all(q(0), (0..6).map(|_| "K"));
     let script = rig.script.clone();
@@ -42,13 +42,13 @@ fn scenario_20(retries: u32) {
 }
 
 #[test]
-fn scenario_20_a_retried_message_comes_before_the_later_ones_of_its_key() {
-    scenario_20(1);
+fn a_retried_message_comes_before_the_later_ones_of_its_key() {
+    retry_before_later_messages(1);
 }
 
 #[test]
-fn scenario_20_and_so_it_does_after_eleven_hundred_retries() {
-    scenario_20(1_100);
+fn a_message_still_precedes_its_keys_later_ones_after_1100_retries() {
+    retry_before_later_messages(1_100);
 }
 
 #[test]

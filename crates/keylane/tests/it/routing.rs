@@ -29,7 +29,7 @@ fn rig(scope: Scope) -> Rig {
 
 /// 95 % without a key, the rest alternately with an empty one and "a"; payloads absent, empty,
 /// full.
-fn scenario_33(policy: NoKey, scope: Scope) -> Vec<(Option<Bytes>, usize)> {
+fn calls_without_keys(policy: NoKey, scope: Scope) -> Vec<(Option<Bytes>, usize)> {
     let rig = rig(scope);
     append(&rig, 10_000, |n, message| {
         let message = match n % 40 {
@@ -56,15 +56,15 @@ fn scenario_33(policy: NoKey, scope: Scope) -> Vec<(Option<Bytes>, usize)> {
 }
 
 #[test]
-fn scenario_33_without_a_key_and_with_an_empty_one_are_one_lane_by_default() {
-    let calls = scenario_33(NoKey::OneLane, Scope::key());
+fn absent_and_empty_keys_share_one_lane_by_default() {
+    let calls = calls_without_keys(NoKey::OneLane, Scope::key());
     let lane = calls.iter().filter(|(key, _)| key.as_ref().is_none_or(|key| key.is_empty()));
     assert_eq!(lane.map(|(_, shard)| shard).collect::<HashSet<_>>().len(), 1);
 }
 
 #[test]
-fn scenario_33_spread_messages_reach_all_threads_and_an_empty_key_stays_a_lane() {
-    let calls = scenario_33(NoKey::Spread, Scope::Key(guarantee::NoKey::Spread));
+fn spread_messages_reach_all_threads_and_an_empty_key_stays_a_lane() {
+    let calls = calls_without_keys(NoKey::Spread, Scope::Key(guarantee::NoKey::Spread));
     let mut shards = HashMap::<_, usize>::new();
     calls.iter().filter(|(key, _)| key.is_none()).for_each(|(_, shard)| {
         *shards.entry(shard).or_default() += 1;
@@ -76,14 +76,14 @@ fn scenario_33_spread_messages_reach_all_threads_and_an_empty_key_stays_a_lane()
 }
 
 #[test]
-fn scenario_33_by_queue_each_queue_has_a_lane() {
-    let calls = scenario_33(NoKey::ByQueue, Scope::Key(guarantee::NoKey::ByQueue));
+fn with_by_queue_each_queue_has_a_lane_for_keyless_messages() {
+    let calls = calls_without_keys(NoKey::ByQueue, Scope::Key(guarantee::NoKey::ByQueue));
     let lane = calls.iter().filter(|(key, _)| key.is_none());
     assert_eq!(lane.map(|(_, shard)| shard).collect::<HashSet<_>>().len(), 1);
 }
 
 #[test]
-fn scenario_34_binary_keys_stay_what_they_are() {
+fn binary_keys_are_delivered_unchanged() {
     let rig = rig(Scope::key());
     append(&rig, 20_000, |n, message| {
         message.with_key((n % 10_000).to_be_bytes().to_vec()).with_payload((n / 10_000).to_string())
@@ -113,7 +113,7 @@ fn scenario_34_binary_keys_stay_what_they_are() {
 }
 
 #[test]
-fn scenario_35_every_hash_has_a_shard() {
+fn every_hash_has_a_shard() {
     let hashes = [i32::MIN as u64, -1_i64 as u64, i64::MIN as u64, u64::MAX, 0];
     let rig = rig(Scope::key());
     append(&rig, 50, |n, message| message.with_key(vec![(n % 5) as u8]));
@@ -128,7 +128,7 @@ fn scenario_35_every_hash_has_a_shard() {
 }
 
 #[test]
-fn scenario_35_keys_whose_java_hash_is_the_smallest_integer() {
+fn keys_whose_java_hash_is_the_smallest_integer_have_a_shard() {
     let java = |key: &[u8]| {
         let add = |hash: i32, byte: &u8| hash.wrapping_mul(31).wrapping_add(i32::from(*byte));
         key.iter().fold(0, add)

@@ -27,7 +27,7 @@ fn place(rig: &Rig, which: impl Fn(&Call) -> bool) -> usize {
 }
 
 #[test]
-fn scenario_16_a_stop_waits_for_the_batches_and_commits_what_they_did() {
+fn a_stop_waits_for_running_batches_and_commits_their_results() {
     let rig = Rig::with_queues(1);
     rig.produce_all(q(0), (0..128).map(|n| (n % 4).to_string()));
     let latch = Latch::new();
@@ -72,7 +72,7 @@ fn scenario_16_a_stop_waits_for_the_batches_and_commits_what_they_did() {
 }
 
 #[test]
-fn scenario_17_a_stop_does_not_wait_for_room_in_a_full_channel() {
+fn a_stop_does_not_wait_for_room_in_a_full_channel() {
     let rig = Rig::with_queues(2);
     (0..2).for_each(|index| _ = rig.produce_all(q(index), (0..20).map(|_| "0")));
     let (latch, listener) = hangs(&rig, 0);
@@ -99,7 +99,7 @@ fn scenario_17_a_stop_does_not_wait_for_room_in_a_full_channel() {
 }
 
 #[test]
-fn scenario_17_an_idle_consumer_stops_at_once() {
+fn an_idle_consumer_stops_at_once() {
     let rig = Rig::with_queues(2);
     let consumer = rig.builder().shards(2).thread_name("idle17").start(rig.done()).unwrap();
     rig.commit_round(q(0), "0");
@@ -144,7 +144,7 @@ fn a_stop_returns_when_all_threads_have_ended() {
 }
 
 /// Offset 57 is the only message of thread 3, and its call never returns.
-fn scenario_18(rig: &Rig) -> (Latch, Consumer) {
+fn start_with_a_hung_call(rig: &Rig) -> (Latch, Consumer) {
     rig.produce_all(q(0), (0..100).map(|n| if n == 57 { 3 } else { n % 3 }.to_string()));
     let (latch, listener) = hangs(rig, 57);
     let builder = rig.builder().shards(4).hasher(by_number).commit_interval(3_600 * SECOND);
@@ -155,9 +155,9 @@ fn scenario_18(rig: &Rig) -> (Latch, Consumer) {
 }
 
 #[test]
-fn scenario_18_a_call_that_never_returns_is_named_and_left_behind() {
+fn a_call_that_never_returns_is_reported_and_abandoned() {
     let rig = Rig::with_queues(1);
-    let (latch, consumer) = scenario_18(&rig);
+    let (latch, consumer) = start_with_a_hung_call(&rig);
     let (stopped, took) = timed(|| consumer.stop(SECOND));
     assert!(took < SECOND + SLACK, "{took:?}");
     let error = stopped.unwrap_err();
@@ -183,10 +183,10 @@ fn scenario_18_a_call_that_never_returns_is_named_and_left_behind() {
 }
 
 #[test]
-fn scenario_18_the_source_is_closed_even_if_the_last_commit_fails() {
+fn the_source_is_closed_even_if_the_last_commit_fails() {
     let rig = Rig::with_queues(1);
     rig.script.fail_commits(10_000, &SourceError::retryable("not the coordinator"));
-    let (latch, consumer) = scenario_18(&rig);
+    let (latch, consumer) = start_with_a_hung_call(&rig);
     let (stopped, took) = timed(|| consumer.stop(500 * MS));
     assert!(took < 500 * MS + SLACK, "{took:?}");
     let error = stopped.unwrap_err();
