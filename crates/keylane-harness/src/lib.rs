@@ -20,3 +20,5 @@ pub mod process;
 #[doc(hidden)]
 pub mod skip;
 pub mod workload;
+
+pub use skip::required;

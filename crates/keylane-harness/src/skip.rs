@@ -1,8 +1,22 @@
-//! Records which of Keylane's own tests skip themselves, since the test harness counts them as
-//! passed.
+//! What Keylane's own tests need from their stage, and which of them skip themselves because they do
+//! not apply to its broker or its depth.
 
 use std::fs::File;
 use std::io::Write;
+
+/// Returns the variable through which a stage provides a broker or a tool. A test that calls this
+/// is ignored with the reason `needs VARIABLE`.
+///
+/// # Panics
+///
+/// The variable is not set, so that no test passes without what it needs.
+#[track_caller]
+pub fn required(variable: &str) -> String {
+    let Ok(value) = std::env::var(variable) else {
+        panic!("this test needs {variable}, which its stage of `cargo xtask ci` sets");
+    };
+    value
+}
 
 /// Prints why the current test is skipped, and records that for CI. Takes the arguments of
 /// `format!`.

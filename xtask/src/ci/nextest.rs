@@ -32,7 +32,7 @@ pub(crate) fn command(arguments: &[&str]) -> Ended<Command> {
 }
 
 /// Returns a command that runs the test binary `PACKAGE::NAME`, or the unit tests of `PACKAGE`,
-/// including the long scenarios. The caller may append name filters and `--skip`.
+/// including the ignored ones. The caller may append name filters and `--skip`.
 pub(crate) fn binary(id: &str) -> Ended<Command> {
     workspace(&["--run-ignored=all", "-E", &format!("binary_id(={id})"), "--"])
 }
@@ -69,12 +69,12 @@ fn save(name: &str, command: Command) -> Ended<PathBuf> {
     saved.map_err(|error| Failure::other(path.display(), error)).map(|()| path)
 }
 
-/// Runs the tests. Fails if a test fails, if one is skipped for lack of an environment variable, or
-/// if none runs.
+/// Runs the tests. Fails if a test fails, if the long form skips one of its own, or if none
+/// runs.
 pub(crate) fn run(mut tests: Command) -> Ended {
     let is_deep = tests.get_envs().any(|it| it == ("KEYLANE_DEEP".as_ref(), Some("1".as_ref())));
     tests.env("NEXTEST_PROFILE", if is_deep { "deep" } else { "default" });
     // A developer's own settings must not turn a failure into a recorded pass.
     tests.env("NEXTEST_RETRIES", "0").env("NEXTEST_NO_TESTS", "fail");
-    skips::check(&skips::collect(tests)?, is_deep)
+    skips::run(tests, is_deep)
 }

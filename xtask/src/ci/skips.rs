@@ -1,7 +1,7 @@
 //! Detects tests that skipped themselves with `keylane_harness::skipped!`.
 //!
-//! A test that lacks its broker or tool reports the environment variable that it needs, and passes.
-//! The stage responsible for the test sets that variable, so a skip in that stage is an error.
+//! A test passes without running if it belongs to the long form of its stage, or does not apply to
+//! the stage's broker. The long form must run the former.
 
 use std::process::Command;
 
@@ -10,15 +10,13 @@ use crate::outcome::{Ended, Failure};
 
 /// If a skip reason contains one of these strings, the test runs only in its stage's long form.
 const DEEP_ONLY: [&str; 3] = ["KEYLANE_DEEP", "--deep", "KEYLANE_KAFKA_KILLS"];
-/// If a skip reason contains this string, the test needs another broker version.
-const OTHER_VERSION: &str = " with version ";
 
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Skipped {
+struct Skipped {
     /// The test binary, as nextest's id `PACKAGE::NAME`.
-    pub(crate) binary: String,
-    pub(crate) test: String,
-    pub(crate) reason: String,
+    binary: String,
+    test: String,
+    reason: String,
 }
 
 impl Skipped {
@@ -28,18 +26,13 @@ impl Skipped {
         Self { binary: next(), test: next(), reason: next() }
     }
 
-    /// Returns whether the skip is legitimate. A reason that names no variable means that the test
-    /// does not apply to this broker, for example because the broker lacks a feature.
     fn is_expected(&self, is_deep: bool) -> bool {
-        let mentions = |text: &str| self.reason.contains(text);
-        !mentions("KEYLANE_")
-            || mentions(OTHER_VERSION)
-            || (!is_deep && DEEP_ONLY.into_iter().any(mentions))
+        !(is_deep && DEEP_ONLY.into_iter().any(|text| self.reason.contains(text)))
     }
 }
 
 /// Runs tests, which must pass, and returns those that skipped themselves.
-pub(super) fn collect(mut tests: Command) -> Ended<Vec<Skipped>> {
+fn collect(mut tests: Command) -> Ended<Vec<Skipped>> {
     let failed = |error| Failure::other("record skipped tests", error);
     let file = tempfile::NamedTempFile::new().map_err(failed)?;
     tests.env("SKIPPED_TESTS_FILE", file.path());
@@ -47,8 +40,12 @@ pub(super) fn collect(mut tests: Command) -> Ended<Vec<Skipped>> {
     Ok(std::fs::read_to_string(&file).map_err(failed)?.lines().map(Skipped::parse).collect())
 }
 
-/// Fails if a test was skipped for lack of a variable.
-pub(super) fn check(skipped: &[Skipped], is_deep: bool) -> Ended {
+/// Runs tests. Fails if one fails, or if the long form skips one of its own.
+pub(super) fn run(tests: Command, is_deep: bool) -> Ended {
+    check(&collect(tests)?, is_deep)
+}
+
+fn check(skipped: &[Skipped], is_deep: bool) -> Ended {
     let unexpected = skipped.iter().filter(|it| !it.is_expected(is_deep));
     let lines: String = unexpected.map(|it| format!("\n  {}: {}", it.test, it.reason)).collect();
     if lines.is_empty() {
@@ -77,16 +74,10 @@ mod tests {
     }
 
     #[test]
-    fn a_stage_fails_if_a_test_lacks_a_variable() {
-        assert!(!passes("needs KEYLANE_KAFKA_TLS", false));
-        assert!(passes("version 4 has no controller", true));
-        assert!(passes("needs KEYLANE_ROCKETMQ with version 5.5", true));
-    }
-
-    #[test]
     fn a_long_test_may_be_skipped_only_in_the_short_form() {
         assert!(passes("KEYLANE_DEEP is not 1", false));
         assert!(!passes("KEYLANE_DEEP is not 1", true));
+        assert!(passes("version 4 has no controller", true));
     }
 
     #[test]

@@ -1,9 +1,13 @@
-//! Runs the README's test command, and checks that every test that skipped itself is covered by a
-//! broker stage.
+//! Runs the README's test command and the tests of the unpublished crates, and checks that a stage
+//! runs every test that needs a broker.
+
+use std::fs;
+
+use serde::Deserialize;
 
 use super::built::Built;
-use super::shell::cargo;
-use super::{Depth, Done, nextest, skips};
+use super::shell::{cargo, must_pass_or_quote};
+use super::{Depth, Done, ignored, nextest};
 use crate::integration;
 use crate::outcome::{Ended, Failure};
 
@@ -14,10 +18,11 @@ pub(super) fn run(depth: Depth) -> Ended<Done> {
     // Build first, before another stage can take cargo's lock.
     Built::program("keylane")?;
     nextest::build()?;
-    let skipped = skips::collect(cargo(&["test", "--workspace"]))?;
-    // Ignore suites whose broker variable is set, because their tests ran instead of skipping.
-    let suites = integration::suites().filter(|suite| std::env::var_os(suite.variable).is_none());
-    let problems: Vec<_> = suites.flat_map(|suite| suite.problems(&skipped)).collect();
+    must_pass_or_quote(cargo(&["test"]))?;
+    run_unpublished()?;
+    let ignored = ignored::all()?;
+    let problems: Vec<_> =
+        integration::suites().flat_map(|suite| suite.problems(&ignored)).collect();
     if problems.is_empty() {
         return Ok(Done::Passed);
     }
@@ -25,6 +30,32 @@ pub(super) fn run(depth: Depth) -> Ended<Done> {
         "no broker stage runs these tests; select them in xtask/src/integration:\n{}",
         problems.join("\n")
     )))
+}
+
+/// The part of `cargo metadata` that is needed.
+#[derive(Deserialize)]
+struct Workspace {
+    packages: Vec<Package>,
+    workspace_default_members: Vec<String>,
+}
+
+#[derive(Deserialize)]
+struct Package {
+    id: String,
+    name: String,
+}
+
+/// Runs the tests that the README's command leaves out. They come from the whole workspace's build,
+/// because selecting their packages would change the features of dependencies, and recompile those.
+fn run_unpublished() -> Ended {
+    let [_, file] = nextest::build()?;
+    let text = fs::read_to_string(file).map_err(|error| Failure::other(file.display(), error))?;
+    let Workspace { mut packages, workspace_default_members } =
+        serde_json::from_str(&text).map_err(|error| Failure::other(file.display(), error))?;
+    packages.retain(|package| !workspace_default_members.contains(&package.id));
+    let filters: Vec<_> = packages.iter().map(|it| format!("package(={})", it.name)).collect();
+    nextest::run(nextest::workspace(&["-E", &filters.join(" | ")])?)?;
+    must_pass_or_quote(cargo(&["test", "--workspace", "--doc"]))
 }
 
 /// Runs the tests that have a long form and belong to no other stage.

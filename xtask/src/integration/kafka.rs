@@ -69,9 +69,7 @@ pub(super) const SUITES: &[Suite] = &[
     },
     Suite {
         binary: "keylane-kafka::faults",
-        // Match any project variable, because some of these tests report `KEYLANE_DEEP` as missing
-        // before they check for the broker.
-        variable: "KEYLANE_",
+        variable: VARIABLE,
         selections: &[MOCK_FAULTS, FAULTS, SLOW_REQUESTS, RECOVERY, CHAOS],
     },
     Suite {

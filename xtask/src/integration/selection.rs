@@ -1,11 +1,10 @@
 //! Defines which tests the broker stages run, and checks that none is omitted.
 //!
-//! Without its broker, a test [skips itself](crate::ci::skips). The stage `test` collects those
-//! tests, and each must match a [`Selection`].
+//! A test that needs a broker is [ignored](crate::ci::ignored), and must match a [`Selection`].
 
 use std::collections::BTreeSet;
 
-use crate::ci::skips::Skipped;
+use crate::ci::ignored::Ignored;
 
 /// The arguments with which a stage selects tests of a program: name filters, and
 /// `--skip` with a filter.
@@ -25,13 +24,13 @@ pub(crate) struct Suite {
 
 impl Suite {
     /// Describes each test that needs the broker but is not matched by any selection.
-    pub(crate) fn problems(&self, skipped: &[Skipped]) -> Vec<String> {
+    pub(crate) fn problems(&self, ignored: &[Ignored]) -> Vec<String> {
         let Self { binary, variable, selections } = self;
-        let ours = skipped.iter().filter(|it| it.binary == *binary && it.reason.contains(variable));
+        let ours = ignored.iter().filter(|it| it.binary == *binary && it.reason.contains(variable));
         let tests: BTreeSet<_> = ours.map(|it| it.test.as_str()).collect();
         if tests.is_empty() {
-            // Without any reported skip, this check would pass vacuously.
-            return vec![format!("{binary}: no test reported that it needs {variable}")];
+            // Without any such test, this check would pass vacuously.
+            return vec![format!("{binary}: no test is ignored because it needs {variable}")];
         }
         let omitted = tests.iter().filter(|test| !selections.iter().any(|it| selects(it, test)));
         omitted.map(|test| format!("{binary}: {test} needs {variable}")).collect()
@@ -59,7 +58,7 @@ mod tests {
     fn a_broker_test_needs_a_selection_that_does_not_skip_it() {
         let selections: &[Selection] = &[&["engine::", "--skip", "restart::"], &["tls::"]];
         let suite = Suite { binary: "a::it", variable: "BROKER", selections };
-        let skipped = [
+        let ignored = [
             ("a", "engine::reads", "BROKER"),
             ("a", "engine::restart::kills", "BROKER_RESTART"),
             ("a", "tls::connects", "BROKER_TLS"),
@@ -67,7 +66,7 @@ mod tests {
             ("a", "locks::are_held", "Locks"),
             ("b", "other::reads", "BROKER"),
         ];
-        let skipped = skipped.map(|(package, test, needs)| Skipped {
+        let ignored = ignored.map(|(package, test, needs)| Ignored {
             binary: format!("{package}::it"),
             test: test.into(),
             reason: format!("needs {needs}"),
@@ -76,7 +75,7 @@ mod tests {
             "a::it: engine::restart::kills needs BROKER",
             "a::it: memory::is_bounded needs BROKER",
         ];
-        assert_eq!(suite.problems(&skipped), expected);
-        assert_eq!(suite.problems(&[]), ["a::it: no test reported that it needs BROKER"]);
+        assert_eq!(suite.problems(&ignored), expected);
+        assert_eq!(suite.problems(&[]), ["a::it: no test is ignored because it needs BROKER"]);
     }
 }

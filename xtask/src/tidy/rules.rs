@@ -19,8 +19,10 @@ const UNFINISHED: [(&str, &str); 6] = [
     ("#[ign", "ore"),
 ];
 
-/// The only accepted reason for ignoring a test. The stage `scenarios` runs every ignored test.
+/// The accepted reasons for ignoring a test. The stage `scenarios` runs the long ones, and the stage
+/// that sets a variable runs those that need it.
 const SCENARIO: &str = r#" = "long: cargo xtask ci --only scenarios"]"#;
+const NEEDS: &str = r#" = "needs KEYLANE_"#;
 
 /// Machine-specific path prefixes. Each is split in two, so that this file does not trigger the
 /// rule.
@@ -93,8 +95,9 @@ fn each_line(file: &str, line: &str, found: &mut dyn FnMut(String)) {
     if !file.ends_with(".rs") {
         return;
     }
+    let has_stage = line.ends_with(SCENARIO) || line.contains(NEEDS);
     for (first, second) in UNFINISHED {
-        if has_word(line, &format!("{first}{second}")) && !line.ends_with(SCENARIO) {
+        if has_word(line, &format!("{first}{second}")) && !has_stage {
             found(format!("unfinished: {first}{second}"));
         }
     }
@@ -265,6 +268,7 @@ mod tests {
         }
         let ignored = |reason| objects_to("xtask/src/a.rs", &["#[ign", "ore", reason].concat());
         assert_eq!(["]", r#" = "flaky"]"#, SCENARIO].map(ignored), [true, true, false]);
+        assert!(!ignored(r#" = "needs KEYLANE_KAFKA"]"#));
         assert!(!objects_to("xtask/src/a.rs", "let XXXL = 1;"));
         assert!(!objects_to("xtask/src/a.rs", "a_todo!()"));
     }

@@ -15,12 +15,10 @@ use crate::scenario::{Scenario, dead_letter, read_all};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns the broker's address and a unique topic name, or `None` if the variable is not set.
-pub(crate) fn broker(variable: &str) -> Option<(String, String)> {
-    let address =
-        std::env::var(variable).inspect_err(|_| keylane_harness::skipped!("{variable} is not set"));
+/// Returns the address in this variable, and a unique topic name.
+pub(crate) fn broker(variable: &str) -> (String, String) {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-    Some((address.ok()?, format!("cli-{}", now.as_nanos())))
+    (keylane_harness::required(variable), format!("cli-{}", now.as_nanos()))
 }
 
 /// Creates a topic and waits until its partitions have leaders.
@@ -38,8 +36,9 @@ fn wait_for_leaders(servers: &str, topic: &str) -> KafkaTopics {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn kafka_analyze_list_and_redrive_leave_no_group() {
-    let Some((servers, topic)) = broker("KEYLANE_KAFKA") else { return };
+    let (servers, topic) = broker("KEYLANE_KAFKA");
     let (shell, dead) = (&Shell::new(), format!("{topic}-dead"));
     drop((kafka_topic(&servers, &topic), kafka_topic(&servers, &dead)));
     let properties = format!("bootstrap.servers = {servers}\r\ngroup.id={topic}\r\n");
@@ -61,8 +60,9 @@ fn kafka_analyze_list_and_redrive_leave_no_group() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn kafka_sampling_skips_aborted_and_open_transactions() {
-    let Some((servers, topic)) = broker("KEYLANE_KAFKA") else { return };
+    let (servers, topic) = broker("KEYLANE_KAFKA");
     let mut client = kafka_topic(&servers, &topic);
     client.publish(&topic, &[Message::new(QueueId::new(&topic, 0), Offset::ZERO)]).unwrap();
     let mut config = ClientConfig::new();
@@ -84,8 +84,9 @@ fn kafka_sampling_skips_aborted_and_open_transactions() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn kafka_stores_nothing_behind_a_rejected_message() {
-    let Some((servers, topic)) = broker("KEYLANE_KAFKA") else { return };
+    let (servers, topic) = broker("KEYLANE_KAFKA");
     let mut client = kafka_topic(&servers, &topic);
     let message =
         |size| Message::new(QueueId::new(&topic, 0), Offset::ZERO).with_payload(noise(size));
@@ -102,8 +103,9 @@ fn noise(size: usize) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn kafka_redrives_large_messages_or_names_their_keys() {
-    let Some((servers, topic)) = broker("KEYLANE_KAFKA") else { return };
+    let (servers, topic) = broker("KEYLANE_KAFKA");
     let (shell, dead) = (Shell::new(), format!("{topic}-dead"));
     let mut client = kafka_topic(&servers, &topic);
     let limit = [("max.message.bytes", "8000000")];
@@ -139,8 +141,9 @@ fn kafka_redrives_large_messages_or_names_their_keys() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn rocketmq_analyze_list_and_redrive_commit_nothing() {
-    let Some((servers, topic)) = broker("KEYLANE_ROCKETMQ") else { return };
+    let (servers, topic) = broker("KEYLANE_ROCKETMQ");
     let client = Client::new([&servers]).unwrap();
     let queue = client.create_topic(&topic, 2).unwrap().readable()[0];
     // Create the retry topic, which a consumer's first heartbeat would normally create.

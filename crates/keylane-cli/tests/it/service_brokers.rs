@@ -98,8 +98,9 @@ fn now_ms() -> u128 {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn kafka_is_checked_without_a_commit_and_sought_by_time() {
-    let Some((servers, topic)) = broker("KEYLANE_KAFKA") else { return };
+    let (servers, topic) = broker("KEYLANE_KAFKA");
     drop(kafka_topic(&servers, &topic));
     let producer = KafkaProducer::builder(&servers).build().unwrap();
     let first = i64::try_from(now_ms()).unwrap() - 60_000;
@@ -117,8 +118,9 @@ fn kafka_is_checked_without_a_commit_and_sought_by_time() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn kafka_gets_outputs_and_a_compressed_dead_letter_from_the_settings() {
-    let Some((servers, topic)) = broker("KEYLANE_KAFKA") else { return };
+    let (servers, topic) = broker("KEYLANE_KAFKA");
     let (outputs, dead) = (format!("{topic}-out"), format!("{topic}-dead"));
     let [mut client, _, _] = [&topic, &outputs, &dead].map(|topic| kafka_topic(&servers, topic));
     let producer =
@@ -153,8 +155,9 @@ fn kafka_gets_outputs_and_a_compressed_dead_letter_from_the_settings() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn rocketmq_keeps_a_queue_selectors_order_by_default() {
-    let Some((servers, topic)) = broker("KEYLANE_ROCKETMQ") else { return };
+    let (servers, topic) = broker("KEYLANE_ROCKETMQ");
     let client = Client::new([&servers]).unwrap();
     let route = client.create_topic(&topic, 2).unwrap();
     // Java's usual ordered producer: the order selects the queue, and KEYS names the message.
@@ -187,8 +190,9 @@ fn rocketmq_keeps_a_queue_selectors_order_by_default() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn rocketmq_is_sought_by_time() {
-    let Some((servers, topic)) = broker("KEYLANE_ROCKETMQ") else { return };
+    let (servers, topic) = broker("KEYLANE_ROCKETMQ");
     let client = Client::new([&servers]).unwrap();
     let queue = client.create_topic(&topic, 1).unwrap().writable()[0];
     let send = |count| {
@@ -204,20 +208,23 @@ fn rocketmq_is_sought_by_time() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 #[cfg(unix)]
 fn kafka_routes_pass_an_outage_throttling_a_bad_message_a_deploy_and_a_kill() {
     notify::run(notify::Broker::kafka);
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 #[cfg(unix)]
 fn rocketmq_routes_pass_an_outage_throttling_a_bad_message_a_deploy_and_a_kill() {
     notify::run(notify::Broker::rocketmq);
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn kafka_members_on_the_plain_crate_are_reported_as_publishing_no_status() {
-    let Some((servers, topic)) = broker("KEYLANE_KAFKA") else { return };
+    let (servers, topic) = broker("KEYLANE_KAFKA");
     let mut client = kafka_topic(&servers, &topic);
     let state = format!("{topic}-state");
     let admin: AdminClient<_> =
@@ -231,8 +238,9 @@ fn kafka_members_on_the_plain_crate_are_reported_as_publishing_no_status() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn rocketmq_members_on_the_plain_crate_are_reported_as_publishing_no_status() {
-    let Some((servers, topic)) = broker("KEYLANE_ROCKETMQ") else { return };
+    let (servers, topic) = broker("KEYLANE_ROCKETMQ");
     let client = Client::new([&servers]).unwrap();
     client.create_topic(&topic, 1).unwrap();
     client.create_topic(&format!("{topic}-state"), 1).unwrap();

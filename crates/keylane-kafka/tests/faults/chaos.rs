@@ -91,8 +91,9 @@ enum Meanwhile {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_CLUSTER"]
 fn groups_survive_a_rolling_restart_and_a_coordinator_move() {
-    let Some(_cluster) = cluster::reserve() else { return };
+    let _cluster = cluster::reserve();
     let mut run = Run::start(&SETUPS[..3], Timing::SHORT, Duration::from_secs(90));
     apply(&mut run, Fault::MoveCoordinators(Meanwhile::Consume));
     let first = CLUSTER.leader(OFFSETS_TOPIC, 0);
@@ -109,11 +110,12 @@ fn groups_survive_a_rolling_restart_and_a_coordinator_move() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_CLUSTER"]
 fn groups_survive_a_seeded_schedule_of_faults() {
     if !is_deep() {
         return keylane_harness::skipped!("KEYLANE_DEEP is not 1");
     }
-    let Some(_cluster) = cluster::reserve() else { return };
+    let _cluster = cluster::reserve();
     let number = |name| std::env::var(name).ok().map(|value| value.parse::<u64>().expect(name));
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs();
     let seed = number("KEYLANE_CHAOS_SEED").unwrap_or(now);
@@ -133,11 +135,12 @@ fn the_schedule_of_the_deep_run_has_all_eleven_kinds_of_fault() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_CLUSTER"]
 fn groups_survive_every_membership_fault() {
     if !is_deep() {
         return keylane_harness::skipped!("KEYLANE_DEEP is not 1");
     }
-    let Some(_cluster) = cluster::reserve() else { return };
+    let _cluster = cluster::reserve();
     let mut run = Run::start(&SETUPS[..6], Timing::SHORT, Duration::from_secs(45));
     let mut faults = GROUP_REQUESTS.map(Fault::DelayResponses).to_vec();
     // The seeded schedule already has one fault of each of these kinds.
@@ -150,11 +153,12 @@ fn groups_survive_every_membership_fault() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_CLUSTER"]
 fn outputs_survive_a_kill_a_cut_and_an_outage_of_their_destination() {
     if !is_deep() {
         return keylane_harness::skipped!("KEYLANE_DEEP is not 1");
     }
-    let Some(_cluster) = cluster::reserve() else { return };
+    let _cluster = cluster::reserve();
     let setups = [Eager, Cooperative, Kip848, StaticEager].map(Outputs);
     let mut run = Run::start(&setups, Timing::SHORT, Duration::from_secs(45));
     for fault in [Fault::DestinationDown, Fault::CutOff(7), Fault::KillMembers] {
@@ -165,11 +169,12 @@ fn outputs_survive_a_kill_a_cut_and_an_outage_of_their_destination() {
 
 /// Short sessions hide faults that need a request to time out while the session lasts.
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_CLUSTER"]
 fn groups_survive_membership_faults_at_the_default_timeouts() {
     if !is_deep() {
         return keylane_harness::skipped!("KEYLANE_DEEP is not 1");
     }
-    let Some(_cluster) = cluster::reserve() else { return };
+    let _cluster = cluster::reserve();
     let mut run = Run::start(&SETUPS[..6], Timing::DEFAULT, Duration::from_secs(120));
     let faults = [Fault::CutOff(7), Fault::DelayResponses("Heartbeat"), Fault::FreezeMembers];
     let faults = faults.into_iter().chain([Fault::Outage, Fault::KillMembers]);

@@ -24,7 +24,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Use it only while holding the guard of [`reserve`] or [`share`].
 pub(crate) static CLUSTER: LazyLock<Cluster> = LazyLock::new(|| {
-    let _starting = lock_file("starting").inspect(|file| file.lock().unwrap());
+    let starting = lock_file("starting");
+    starting.lock().unwrap();
     let output = xtask("up").stderr(Stdio::inherit()).output().unwrap();
     assert!(output.status.success(), "the cluster did not start");
     let servers = String::from_utf8(output.stdout).unwrap().trim().to_owned();
@@ -37,24 +38,25 @@ pub(crate) struct Cluster {
     admin: AdminClient<DefaultClientContext>,
 }
 
-/// Gives one test the cluster to itself. `None` if there is no cluster.
-pub(crate) fn reserve() -> Option<File> {
-    lock_file("in-use").inspect(|file| file.lock().unwrap())
+/// Gives one test the cluster to itself.
+pub(crate) fn reserve() -> File {
+    let file = lock_file("in-use");
+    file.lock().unwrap();
+    file
 }
 
 /// Shares the cluster between tests that disturb no node and no coordinator.
-pub(crate) fn share() -> Option<File> {
-    lock_file("in-use").inspect(|file| file.lock_shared().unwrap())
+pub(crate) fn share() -> File {
+    let file = lock_file("in-use");
+    file.lock_shared().unwrap();
+    file
 }
 
 /// Locks are files because nextest runs each test in its own process.
-fn lock_file(name: &str) -> Option<File> {
-    let Some(folder) = folder() else {
-        keylane_harness::skipped!("KEYLANE_KAFKA_CLUSTER is not set");
-        return None;
-    };
+fn lock_file(name: &str) -> File {
+    let folder = PathBuf::from(keylane_harness::required("KEYLANE_KAFKA_CLUSTER"));
     std::fs::create_dir_all(&folder).unwrap();
-    Some(File::create(folder.join(name).with_extension("lock")).unwrap())
+    File::create(folder.join(name).with_extension("lock")).unwrap()
 }
 
 pub(crate) fn folder() -> Option<PathBuf> {

@@ -57,11 +57,12 @@ fn slow_commits_on_the_mock_cluster_do_not_interrupt_consumption() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_CLUSTER"]
 fn slow_requests_of_each_type_do_not_interrupt_consumption() {
     if !is_deep() {
         return keylane_harness::skipped!("KEYLANE_DEEP is not 1");
     }
-    let Some(_cluster) = cluster::reserve() else { return };
+    let _cluster = cluster::reserve();
     let matrix = Matrix::new(Brokers::wide_real, 4);
     let setups = [Plain(Eager), Plain(Cooperative), Plain(Kip848), Outputs(Cooperative)];
     let mut cases = matrix.discover_slowness(&setups);
@@ -71,8 +72,9 @@ fn slow_requests_of_each_type_do_not_interrupt_consumption() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_CLUSTER"]
 fn faults_on_a_real_cluster_store_each_output_once() {
-    let Some(_cluster) = cluster::reserve() else { return };
+    let _cluster = cluster::reserve();
     // The first lookup creates the offsets topic.
     Offsets::new(&CLUSTER.servers, "setup").committed(&[QueueId::new(OFFSETS_TOPIC, 0)]);
     // One fault then affects both the group coordinator and the output topic's leader.

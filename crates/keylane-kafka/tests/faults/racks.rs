@@ -73,11 +73,12 @@ fn a_broker_that_is_down_causes_no_rebalance() {
 
 /// The eager member would report any rebalance as a revocation.
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_CLUSTER"]
 fn a_rolling_restart_of_a_real_cluster_causes_no_rebalance_and_no_stall() {
     if !crate::is_deep() {
         return keylane_harness::skipped!("KEYLANE_DEEP is not 1");
     }
-    let Some(_cluster) = cluster::reserve() else { return };
+    let _cluster = cluster::reserve();
     let topic = unique_name("racks");
     CLUSTER.create_topic(&topic, 3, 3, &[]);
     let members = ["range", "cooperative-sticky"].map(|assignor| {

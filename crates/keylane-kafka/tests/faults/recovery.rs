@@ -143,12 +143,14 @@ fn is_loss(event: &Event) -> bool {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_CLUSTER"]
 fn partitions_whose_grant_timed_out_are_read() {
     delay_a_grant("60000");
 }
 
 /// With a socket timeout below the heartbeat interval, librdkafka repeats the request silently.
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_CLUSTER"]
 fn partitions_whose_grant_timed_out_are_read_after_a_silent_repeat() {
     if !crate::is_deep() {
         return keylane_harness::skipped!("KEYLANE_DEEP is not 1");
@@ -157,7 +159,7 @@ fn partitions_whose_grant_timed_out_are_read_after_a_silent_repeat() {
 }
 
 fn delay_a_grant(socket_timeout_ms: &str) {
-    let Some(_cluster) = cluster::share() else { return };
+    let _cluster = cluster::share();
     let stage = Stage::new();
     let (first_proxy, second_proxy) = (stage.proxy(), stage.proxy());
     let source = |proxy: &Proxy| stage.source(proxy, Kip848).subscribe([&stage.name]);
@@ -190,8 +192,9 @@ fn delay_a_grant(socket_timeout_ms: &str) {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_CLUSTER"]
 fn a_replacement_after_a_heartbeat_timeout_repeats_no_message() {
-    let Some(_cluster) = cluster::share() else { return };
+    let _cluster = cluster::share();
     let stage = Stage::new();
     let member = stage.start(StaticKip848);
     produce(&stage.queues, 5, "before");
@@ -215,8 +218,9 @@ fn a_replacement_after_a_heartbeat_timeout_repeats_no_message() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_CLUSTER"]
 fn a_recreated_topic_is_read_although_its_leader_epochs_are_lower() {
-    let Some(_cluster) = cluster::share() else { return };
+    let _cluster = cluster::share();
     let stage = Stage::new();
     let (member, proxy) = (stage.start(Cooperative), stage.proxy());
     let fixed = KafkaSource::builder(&CLUSTER.servers, unique_name("group"));
@@ -234,8 +238,9 @@ fn a_recreated_topic_is_read_although_its_leader_epochs_are_lower() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_CLUSTER"]
 fn a_recreated_topic_is_noticed_whatever_debug_removes() {
-    let Some(_cluster) = cluster::share() else { return };
+    let _cluster = cluster::share();
     let stage = Stage::new();
     let member = stage
         .start_with(Eager, |source| source.set("debug", "broker,-metadata,-topic,-cgrp,-consumer"));
@@ -250,8 +255,9 @@ fn a_recreated_topic_is_noticed_whatever_debug_removes() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_CLUSTER"]
 fn a_deleted_topic_delays_neither_other_commits_nor_a_stop() {
-    let Some(_cluster) = cluster::share() else { return };
+    let _cluster = cluster::share();
     std::thread::scope(|scope| {
         for has_outputs in [false, true] {
             scope.spawn(move || delete_a_topic_with_running_calls(has_outputs));
@@ -295,8 +301,9 @@ fn delete_a_topic_with_running_calls(has_outputs: bool) {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_CLUSTER"]
 fn a_twin_stops_one_member_with_an_error_that_names_the_instance() {
-    let Some(_cluster) = cluster::share() else { return };
+    let _cluster = cluster::share();
     let test = |assignment| {
         let stage = Stage::new();
         let first = stage.start(assignment);
@@ -317,8 +324,9 @@ fn a_twin_stops_one_member_with_an_error_that_names_the_instance() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_CLUSTER"]
 fn a_static_member_waits_for_the_session_of_its_killed_process() {
-    let Some(_cluster) = cluster::share() else { return };
+    let _cluster = cluster::share();
     let stage = Stage::new();
     // On a busy machine, the cluster's short session can end before the second member has joined.
     let (session, broker) = (SESSION * 3, CLUSTER.addresses()[0]);
@@ -348,8 +356,9 @@ fn a_static_member_waits_for_the_session_of_its_killed_process() {
 
 /// Each new coordinator gives the killed process a whole session again.
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_CLUSTER"]
 fn a_static_member_waits_for_its_previous_session_across_a_coordinator_move() {
-    let Some(_cluster) = cluster::reserve() else { return };
+    let _cluster = cluster::reserve();
     let stage = Stage::new();
     let killed = stage.start(StaticKip848);
     produce(&stage.queues, 1, "before");
@@ -368,8 +377,9 @@ fn a_static_member_waits_for_its_previous_session_across_a_coordinator_move() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_CLUSTER"]
 fn a_kip_848_member_that_is_cut_off_stops_within_the_brokers_session() {
-    let Some(_cluster) = cluster::share() else { return };
+    let _cluster = cluster::share();
     let stage = Stage::new();
     let proxy = stage.proxy();
     // Omit `broker_session_timeout`, so that the source has to read the timeout from the broker.
@@ -402,8 +412,9 @@ fn a_kip_848_member_that_is_cut_off_stops_within_the_brokers_session() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_CLUSTER"]
 fn a_member_is_ready_while_a_quota_or_a_long_fetch_delays_its_probe() {
-    let Some(_cluster) = cluster::share() else { return };
+    let _cluster = cluster::share();
     let stage = Stage::new();
     retry("set the quota", || wire::limit_fetches(CLUSTER.addresses()[0], &stage.name, 20_000.0));
     // Nodes apply metadata in order, so one that knows this topic has the quota too.
@@ -429,8 +440,9 @@ fn a_member_is_ready_while_a_quota_or_a_long_fetch_delays_its_probe() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_CLUSTER"]
 fn idle_and_paused_members_keep_their_lease_across_a_coordinator_move() {
-    let Some(_cluster) = cluster::reserve() else { return };
+    let _cluster = cluster::reserve();
     let stages = [Eager, Cooperative, Kip848, StaticKip848].map(|it| (it, Stage::new()));
     let members = stages.each_ref().map(|(assignment, stage)| stage.start(*assignment));
     for (member, (_, stage)) in members.iter().zip(&stages) {

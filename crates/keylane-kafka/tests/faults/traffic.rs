@@ -100,9 +100,9 @@ const DEEP: [Case; 16] = [
 ];
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_CLUSTER"]
 fn a_backlog_on_a_real_cluster_is_fetched_about_once() {
-    let cluster = cluster::reserve();
-    let Some(servers) = real_servers(cluster.is_some()) else { return };
+    let (_cluster, servers) = real_servers();
     _ = env_logger::try_init();
     let wanted = std::env::var("KEYLANE_FAULT_CASES").unwrap_or_default();
     let mut cases = vec![PLAIN, ZSTD];
@@ -127,9 +127,12 @@ fn a_backlog_on_a_real_cluster_is_fetched_about_once() {
     assert_eq!(failed, []);
 }
 
-fn real_servers(has_cluster: bool) -> Option<String> {
-    let single = std::env::var("KEYLANE_KAFKA").ok().filter(|_| is_deep());
-    has_cluster.then(|| CLUSTER.servers.clone()).or(single)
+/// Returns the reserved cluster, or else the single broker of a manual run.
+fn real_servers() -> (Option<std::fs::File>, String) {
+    match std::env::var("KEYLANE_KAFKA") {
+        Ok(single) if cluster::folder().is_none() => (None, single),
+        _ => (Some(cluster::reserve()), CLUSTER.servers.clone()),
+    }
 }
 
 struct Topic {

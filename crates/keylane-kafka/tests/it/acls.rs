@@ -59,9 +59,9 @@ fn start(source: KafkaSourceBuilder, from: StartFrom) -> (Consumer, Shared<Strin
 
 /// Runs all cases concurrently, each with its own user.
 fn for_each<T: Copy + Send>(cases: &[T], test: impl Fn(&User, T) + Sync) {
-    let users: Option<Vec<_>> = cases.iter().map(|_| User::new()).collect();
+    let users: Vec<_> = cases.iter().map(|_| User::new()).collect();
     thread::scope(|scope| {
-        for (user, &case) in users.iter().flatten().zip(cases) {
+        for (user, &case) in users.iter().zip(cases) {
             let test = &test;
             scope.spawn(move || test(user, case));
         }
@@ -84,6 +84,7 @@ fn wait_for_denial(consumer: &Consumer, acl: &str) {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_RESTRICTED"]
 fn a_new_group_reads_from_each_start_position() {
     let protocols = [Protocol::Assign, Protocol::Classic, Protocol::Pattern, Protocol::Kip848];
     let starts =
@@ -109,6 +110,7 @@ fn a_new_group_reads_from_each_start_position() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_RESTRICTED"]
 fn a_consumer_names_the_missing_acl() {
     let protocols = [Protocol::Assign, Protocol::Classic, Protocol::Kip848];
     let missing = [(Topic, false), (Topic, true), (Group, false), (Group, true)];
@@ -129,6 +131,7 @@ fn a_consumer_names_the_missing_acl() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_RESTRICTED"]
 fn health_names_a_write_only_topic_beside_a_readable_one() {
     for_each(&["classic", "consumer"], |user, protocol| {
         user.allow_consuming();
@@ -145,6 +148,7 @@ fn health_names_a_write_only_topic_beside_a_readable_one() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_RESTRICTED"]
 fn a_kip_848_member_warns_unless_it_may_read_its_session_timeout() {
     warnings("");
     for_each(&[true, false], |user, may_read| {
@@ -172,6 +176,7 @@ fn read_letters(topics: &mut KafkaTopics, topic: &str) -> Result<Vec<Letter>, So
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_RESTRICTED"]
 fn dead_letters_need_write_on_their_topic() {
     // Without Write on any topic, a producer is refused its id. The error then names the cluster.
     for_each(&[None, Some(false), Some(true)], |user, may_write_elsewhere| {
@@ -200,6 +205,7 @@ fn dead_letters_need_write_on_their_topic() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_RESTRICTED"]
 fn outputs_need_write_on_their_topic_and_transactional_id() {
     let cases =
         [(None, false), (Some(Topic), false), (Some(Topic), true), (Some(TransactionalId), false)];
@@ -245,6 +251,7 @@ fn outputs_need_write_on_their_topic_and_transactional_id() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_RESTRICTED"]
 fn a_generated_transactional_id_needs_write_on_the_groups_prefix() {
     for_each(&[Protocol::Classic, Protocol::Assign], |user, protocol| {
         user.allow_consuming();
@@ -265,6 +272,7 @@ fn a_generated_transactional_id_needs_write_on_the_groups_prefix() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_RESTRICTED"]
 fn a_redrive_needs_read_on_the_letters_and_write_on_their_origin() {
     for_each(&[None, Some(false), Some(true)], |user, may_describe| {
         let producer = user.broker.producer();
@@ -306,8 +314,9 @@ fn a_redrive_needs_read_on_the_letters_and_write_on_their_origin() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_RESTRICTED"]
 fn creating_a_topic_needs_create_on_it() {
-    let Some(user) = User::new() else { return };
+    let user = User::new();
     let (producer, topic) = (user.producer().build().unwrap(), format!("new-{}", user.topic));
     let error = producer.create_topic(&topic, 1).unwrap_err().to_string();
     assert!(error.contains(&needs("Create", "topic", &topic)), "{error}");
@@ -318,6 +327,7 @@ fn creating_a_topic_needs_create_on_it() {
 /// The requests of a service with a state topic, with the ACLs of
 /// `docs/service/control-and-the-state-topic.md`.
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_RESTRICTED"]
 fn a_member_can_use_its_state_topic() {
     for_each(&[true, false], |user, may_describe| {
         let state = &user.sink;

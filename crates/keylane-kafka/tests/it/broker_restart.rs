@@ -15,6 +15,7 @@ use crate::observed::{wait_for, wait_for_problem};
 use crate::real_broker::{Broker, block_on, restart};
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_RESTART"]
 fn nothing_is_lost_when_the_broker_is_killed_and_comes_back() {
     if std::env::var_os("KEYLANE_KAFKA_KILLS").is_none() {
         keylane_harness::skipped!(
@@ -22,8 +23,8 @@ fn nothing_is_lost_when_the_broker_is_killed_and_comes_back() {
         );
         return;
     }
-    let Some(restart) = restart() else { return };
-    let Some(broker) = Broker::with_topic("restart", 4, &[]) else { return };
+    let restart = restart();
+    let broker = Broker::with_topic("restart", 4, &[]);
     let (sent, until) = (6_000_u64, Duration::from_secs(300));
     let producer = broker.patient_producer();
     let mut sends = Vec::new();
@@ -79,13 +80,11 @@ fn nothing_is_lost_when_the_broker_is_killed_and_comes_back() {
 
 /// `KEYLANE_KAFKA_DATA` is the folder in which the broker has a folder for each partition.
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_RESTART"]
 fn a_log_that_has_lost_its_end_is_read_on_from_where_it_ends_now() {
-    let Some(restart) = restart() else { return };
-    let Ok(data) = std::env::var("KEYLANE_KAFKA_DATA") else {
-        keylane_harness::skipped!("needs KEYLANE_KAFKA_DATA, a folder");
-        return;
-    };
-    let Some(broker) = Broker::with_topic("truncated", 1, &[]) else { return };
+    let restart = restart();
+    let data = keylane_harness::required("KEYLANE_KAFKA_DATA");
+    let broker = Broker::with_topic("truncated", 1, &[]);
     let queue = QueueId::new(&broker.topic, 0);
     broker.fill(0, 0..900);
     let segment = format!("{data}/{}-0/00000000000000000000.log", broker.topic);
@@ -127,12 +126,10 @@ fn a_log_that_has_lost_its_end_is_read_on_from_where_it_ends_now() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_DATA"]
 fn a_corrupt_batch_stalls_its_partition_visibly_until_it_is_repaired() {
-    let Ok(data) = std::env::var("KEYLANE_KAFKA_DATA") else {
-        keylane_harness::skipped!("needs KEYLANE_KAFKA_DATA, a folder");
-        return;
-    };
-    let Some(broker) = Broker::with_topic("corrupt", 1, &[]) else { return };
+    let data = keylane_harness::required("KEYLANE_KAFKA_DATA");
+    let broker = Broker::with_topic("corrupt", 1, &[]);
     broker.fill(0, 0..100);
     broker.fill(0, 100..200);
     let segment = format!("{data}/{}-0/00000000000000000000.log", broker.topic);

@@ -70,7 +70,7 @@ impl Fixture for Kafka {
     fn new(queues: u32) -> Self {
         let count = i32::try_from(queues).unwrap();
         let (backend, servers, group) = if std::env::var_os("KEYLANE_KAFKA").is_some() {
-            let broker = Broker::with_topic("conformance", count, &[]).unwrap();
+            let broker = Broker::with_topic("conformance", count, &[]);
             let (servers, group) = (broker.servers.clone(), broker.topic.clone());
             (Backend::Real(broker), servers, group)
         } else {

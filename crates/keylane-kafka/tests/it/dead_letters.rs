@@ -168,9 +168,10 @@ fn what_javas_producer_sends_is_no_dead_letter_too_large() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_compacted_topic_gets_no_letters() {
     let compacted = [("cleanup.policy", "compact,delete")];
-    let Some(broker) = Broker::with_topic("compacted", 1, &compacted) else { return };
+    let broker = Broker::with_topic("compacted", 1, &compacted);
     let sink = KafkaDeadLetters::new(broker.producer(), &broker.topic);
     let mut sink = sink.close_timeout(Duration::from_secs(60));
     for _ in 0..2 {
@@ -182,9 +183,10 @@ fn a_compacted_topic_gets_no_letters() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_letter_that_is_too_large_for_the_topic_is_compressed_or_refused() {
     let small = [("max.message.bytes", "20000")];
-    let Some(broker) = Broker::with_topic("letters", 1, &small) else { return };
+    let broker = Broker::with_topic("letters", 1, &small);
     let sink = KafkaDeadLetters::new(broker.producer(), &broker.topic);
     let mut sink = sink.close_timeout(Duration::from_secs(60));
     let mut send = |payload: Vec<u8>| {
@@ -290,9 +292,10 @@ fn a_producer_that_cannot_work_is_rejected() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_letter_outlives_the_retention_of_its_message() {
     let week = [("retention.ms", "604800000")];
-    let Some(broker) = Broker::with_topic("old-letters", 1, &week) else { return };
+    let broker = Broker::with_topic("old-letters", 1, &week);
     let mut sink = KafkaDeadLetters::new(broker.producer(), &broker.topic);
     let before = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis();
     let answer = Arc::new(Answer::default());
@@ -324,8 +327,9 @@ fn a_pattern_omits_the_dead_letter_topic_unless_it_is_named_or_a_retry_topic() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_consumer_of_its_own_dead_letter_topic_does_not_loop() {
-    let Some(broker) = Broker::with_topic("loop", 1, &[]) else { return };
+    let broker = Broker::with_topic("loop", 1, &[]);
     let dead = format!("{}-dead", broker.topic);
     broker.create(&dead, 1, &[]);
     broker.fill(0, 0..1);

@@ -79,8 +79,8 @@ struct Stage {
 }
 
 impl Stage {
-    fn new(test: &str, partitions: i32, settings: &[(&str, &str)]) -> Option<Self> {
-        let broker = Broker::with_topic(test, partitions, settings)?;
+    fn new(test: &str, partitions: i32, settings: &[(&str, &str)]) -> Self {
+        let broker = Broker::with_topic(test, partitions, settings);
         let outsider = ClientConfig::new()
             .set("bootstrap.servers", &broker.servers)
             .set("group.id", &broker.topic)
@@ -89,7 +89,7 @@ impl Stage {
             .set(LOOKS_SOON.0, LOOKS_SOON.1)
             .create()
             .unwrap();
-        Some(Self { broker, recorder: Recorder::new(Scope::key()), outsider })
+        Self { broker, recorder: Recorder::new(Scope::key()), outsider }
     }
 
     /// Returns each partition's committed offset and end offset.

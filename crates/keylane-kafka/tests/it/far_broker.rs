@@ -64,8 +64,9 @@ mod real_broker {
 
     /// Each fetch waits at the broker for the next message, which fills its response.
     #[test]
+    #[ignore = "needs KEYLANE_KAFKA"]
     fn large_live_messages_cause_no_warning() {
-        let Some(broker) = Broker::with_topic("large-live", 1, &[]) else { return };
+        let broker = Broker::with_topic("large-live", 1, &[]);
         let about = || warnings(&format!("kafka group {}: workers are idle", broker.topic));
         assert!(about().is_empty());
         let source = KafkaSource::builder(&broker.servers, &broker.topic);

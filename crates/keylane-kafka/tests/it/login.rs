@@ -6,6 +6,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use keylane_harness::required;
 use keylane_kafka::{KafkaProducer, KafkaSource, KafkaSourceBuilder, OauthToken, Record};
 use keylane_source::{Source, SourceStatus};
 
@@ -20,14 +21,6 @@ const USER: &str = "keylane";
 const PASSWORD: &str = "keylane";
 const WRONG: &str = "a-secret-that-nobody-sees";
 
-fn variable(name: &str) -> Option<String> {
-    let value = std::env::var(name).ok();
-    if value.is_none() {
-        keylane_harness::skipped!("needs {name}; see cargo xtask integration kafka");
-    }
-    value
-}
-
 /// A topic, and the settings for its source and producer except the login.
 struct Stage {
     broker: Broker,
@@ -36,9 +29,9 @@ struct Stage {
 }
 
 impl Stage {
-    fn new(test: &str, listener: &str) -> Option<Self> {
-        let (servers, certificate) = (variable(listener)?, variable("KEYLANE_KAFKA_CA")?);
-        Some(Self { broker: Broker::with_topic(test, 1, &[])?, servers, certificate })
+    fn new(test: &str, listener: &str) -> Self {
+        let (servers, certificate) = (required(listener), required("KEYLANE_KAFKA_CA"));
+        Self { broker: Broker::with_topic(test, 1, &[]), servers, certificate }
     }
 
     fn source(&self, settings: &[(&str, &str)]) -> KafkaSourceBuilder {
@@ -84,8 +77,9 @@ fn is_refused(source: KafkaSourceBuilder) -> String {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_LOGIN"]
 fn a_user_with_a_password() {
-    let Some(stage) = Stage::new("login", "KEYLANE_KAFKA_LOGIN") else { return };
+    let stage = Stage::new("login", "KEYLANE_KAFKA_LOGIN");
     for mechanism in ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"] {
         let settings = |password| {
             [
@@ -111,9 +105,10 @@ fn a_user_with_a_password() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_LOGIN"]
 fn a_client_with_a_certificate() {
-    let Some(stage) = Stage::new("mutual", "KEYLANE_KAFKA_MUTUAL") else { return };
-    let Some(keystore) = variable("KEYLANE_KAFKA_KEYSTORE") else { return };
+    let stage = Stage::new("mutual", "KEYLANE_KAFKA_MUTUAL");
+    let keystore = required("KEYLANE_KAFKA_KEYSTORE");
     let plain = ("security.protocol", "ssl");
     let with = [plain, ("ssl.keystore.location", &keystore), ("ssl.keystore.password", PASSWORD)];
     let text = is_refused(stage.source(&[plain]));
@@ -145,8 +140,9 @@ fn base64(bytes: &[u8]) -> String {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_LOGIN"]
 fn a_token_of_ones_own() {
-    let Some(stage) = Stage::new("token", "KEYLANE_KAFKA_LOGIN") else { return };
+    let stage = Stage::new("token", "KEYLANE_KAFKA_LOGIN");
     let settings = [("security.protocol", "sasl_ssl")];
     let source = stage.source(&settings);
     let text = is_refused(source.clone().oauth_token(|| Err("the vault is closed".into())));
@@ -164,10 +160,11 @@ fn a_token_of_ones_own() {
 /// The library finds its key in the file that `KRB5_CLIENT_KTNAME` names.
 #[cfg(feature = "kerberos")]
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_LOGIN"]
 fn a_key_of_kerberos() {
-    let Some(stage) = Stage::new("kerberos", "KEYLANE_KAFKA_LOGIN") else { return };
-    let Some(keytabs) = variable("KEYLANE_KAFKA_KEYTABS") else { return };
-    let Some(used) = variable("KRB5_CLIENT_KTNAME") else { return };
+    let stage = Stage::new("kerberos", "KEYLANE_KAFKA_LOGIN");
+    let keytabs = required("KEYLANE_KAFKA_KEYTABS");
+    let used = required("KRB5_CLIENT_KTNAME");
     let take = |name| std::fs::copy(std::path::Path::new(&keytabs).join(name), &used).unwrap();
     let settings = [
         ("security.protocol", "sasl_ssl"),

@@ -83,8 +83,9 @@ fn the_first_offset_is_looked_up_on_demand() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn the_first_offset_of_a_paused_partition_follows_retention() {
-    let Some(broker) = Broker::with_topic("begins", 1, &[]) else { return };
+    let broker = Broker::with_topic("begins", 1, &[]);
     broker.fill(0, 0..10);
     let (mut member, queue) = (Member::joined(broker.source(), 1), broker.queue(0));
     member.source.pause(queue);

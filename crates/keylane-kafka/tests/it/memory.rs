@@ -35,10 +35,9 @@ const COMPRESSED: u32 = 2_000;
 const MIB_MAX: u64 = 400;
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn paused_partitions_fetch_no_more_the_more_there_are() {
-    let Some(broker) = Broker::with_topic("memory", 1 + PARTITIONS.cast_signed(), &[]) else {
-        return;
-    };
+    let broker = Broker::with_topic("memory", 1 + PARTITIONS.cast_signed(), &[]);
     let producer = broker.producer();
     let sent = producer.send_all(|bulk| {
         for partition in 0..PARTITIONS {
@@ -88,8 +87,9 @@ fn a_reader_that_is_full() {
 
 /// One response with all partitions would expand to the whole topic, 370 MiB.
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_compressed_backlog_is_read_whole_in_bounded_memory() {
-    let Some(broker) = Broker::with_topic("compressed", 16, &[]) else { return };
+    let broker = Broker::with_topic("compressed", 16, &[]);
     let producer = KafkaProducer::builder(&broker.servers).set("compression.type", "lz4");
     let producer = producer.set("linger.ms", "200").build().unwrap();
     let sent = producer.send_all(|bulk| {
@@ -135,8 +135,9 @@ fn a_consumer_that_starts_late() {
 
 /// The commit makes 384 MB readable at once, which fit one response.
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_large_transaction_is_read_in_bounded_memory() {
-    let Some(broker) = Broker::with_topic("burst", 64, &[]) else { return };
+    let broker = Broker::with_topic("burst", 64, &[]);
     let producer: BaseProducer = ClientConfig::new()
         .set("bootstrap.servers", &broker.servers)
         .set("transactional.id", &broker.topic)
@@ -161,7 +162,7 @@ fn the_backlog_of_an_outage_is_read_in_bounded_memory() {
     if !is_deep() {
         return;
     }
-    let Some(broker) = Broker::with_topic("outage", 64, &[]) else { return };
+    let broker = Broker::with_topic("outage", 64, &[]);
     let producer = KafkaProducer::builder(&broker.servers).set("compression.type", "zstd");
     let producer = producer.set("linger.ms", "200").build().unwrap();
     read_burst(&broker, |child| {

@@ -29,21 +29,16 @@ const RANGE: (&str, &str) = ("partition.assignment.strategy", "range");
 /// Makes a client reconnect to a killed broker twice a second, instead of every ten seconds.
 pub(crate) const LOOKS_SOON: (&str, &str) = ("reconnect.backoff.max.ms", "500");
 
-/// Returns a function that kills and restarts the broker, and waits until it responds. Prints a
-/// notice and returns `None` unless `KEYLANE_KAFKA_RESTART` has the command for that (for `sh -c`).
+/// Returns a function that kills and restarts the broker, and waits until it responds.
+/// `KEYLANE_KAFKA_RESTART` has the command for that (for `sh -c`).
 /// A restart affects every test on the broker, so such tests run one at a time.
-pub(crate) fn restart() -> Option<impl Fn() + Send + 'static> {
-    let Ok(restart) = std::env::var("KEYLANE_KAFKA_RESTART") else {
-        keylane_harness::skipped!(
-            "needs KEYLANE_KAFKA_RESTART, a command that kills and restarts it"
-        );
-        return None;
-    };
-    Some(move || {
+pub(crate) fn restart() -> impl Fn() + Send + 'static {
+    let restart = keylane_harness::required("KEYLANE_KAFKA_RESTART");
+    move || {
         let ended = Command::new("sh").args(["-c", &restart]).output().unwrap();
         let said = String::from_utf8_lossy(&ended.stderr);
         assert!(ended.status.success(), "the restart failed: {said}");
-    })
+    }
 }
 
 /// A broker, and a topic for one test.
@@ -54,23 +49,16 @@ pub(crate) struct Broker {
 }
 
 impl Broker {
-    /// Creates a topic. Prints a notice and returns `None` if no broker is configured.
-    pub(crate) fn with_topic(
-        test: &str,
-        partitions: i32,
-        settings: &[(&str, &str)],
-    ) -> Option<Self> {
-        let Ok(servers) = std::env::var("KEYLANE_KAFKA") else {
-            keylane_harness::skipped!("{test} needs a broker, KEYLANE_KAFKA=host:port");
-            return None;
-        };
+    /// Creates a topic on the broker in `KEYLANE_KAFKA`.
+    pub(crate) fn with_topic(test: &str, partitions: i32, settings: &[(&str, &str)]) -> Self {
+        let servers = keylane_harness::required("KEYLANE_KAFKA");
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_micros();
         let nth = TOPICS.fetch_add(1, Ordering::Relaxed);
         let topic = format!("{test}-{now}-{}-{nth}", std::process::id());
         let admin = ClientConfig::new().set("bootstrap.servers", &servers).create().unwrap();
         let broker = Self { servers, topic, admin };
         broker.create(&broker.topic, partitions, settings);
-        Some(broker)
+        broker
     }
 
     pub(crate) fn create(&self, topic: &str, partitions: i32, settings: &[(&str, &str)]) {
@@ -184,8 +172,9 @@ pub(crate) fn block_on<F: Future>(future: F) -> F::Output {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_login_is_ignored_only_if_plain_text_is_explicit() {
-    let Some(broker) = Broker::with_topic("plain-text", 1, &[]) else { return };
+    let broker = Broker::with_topic("plain-text", 1, &[]);
     let producer = KafkaProducer::builder(&broker.servers).set("sasl.username", "me");
     let source = broker.source().set("sasl.username", "me");
     for error in [producer.clone().build().unwrap_err(), source.clone().build().unwrap_err()] {
@@ -198,8 +187,9 @@ fn a_login_is_ignored_only_if_plain_text_is_explicit() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_topic_is_created_once_with_its_partitions() {
-    let Some(broker) = Broker::with_topic("created", 1, &[]) else { return };
+    let broker = Broker::with_topic("created", 1, &[]);
     let (producer, name) = (broker.producer(), format!("{}-new", broker.topic));
     assert!(producer.create_topic(&name, 3).unwrap());
     assert!(!producer.create_topic(&name, 5).unwrap(), "it is there already");
@@ -210,8 +200,9 @@ fn a_topic_is_created_once_with_its_partitions() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn aborted_messages_are_left_out_and_markers_never_pin_the_commit() {
-    let Some(broker) = Broker::with_topic("transactions", 1, &[]) else { return };
+    let broker = Broker::with_topic("transactions", 1, &[]);
     let producer = broker.transactional();
     for (first, commits) in [(0, true), (5, false), (10, true), (15, false)] {
         producer.begin_transaction().unwrap();
@@ -253,6 +244,7 @@ fn aborted_messages_are_left_out_and_markers_never_pin_the_commit() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn holes_of_compaction_are_passed() {
     let compacted = [
         ("cleanup.policy", "compact"),
@@ -261,7 +253,7 @@ fn holes_of_compaction_are_passed() {
         ("delete.retention.ms", "0"),
         ("min.compaction.lag.ms", "0"),
     ];
-    let Some(broker) = Broker::with_topic("compaction", 1, &compacted) else { return };
+    let broker = Broker::with_topic("compaction", 1, &compacted);
     let producer = broker.producer();
     let send = |key: &str, payload: &str| {
         producer
@@ -292,8 +284,9 @@ fn holes_of_compaction_are_passed() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_queue_starts_at_a_timestamp() {
-    let Some(broker) = Broker::with_topic("timestamps", 1, &[]) else { return };
+    let broker = Broker::with_topic("timestamps", 1, &[]);
     let producer = broker.producer();
     let base: i64 = 1_700_000_000_000;
     let sent = producer.send_all(|bulk| {
@@ -318,8 +311,9 @@ fn a_queue_starts_at_a_timestamp() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn offsets_that_an_operator_has_reset_are_where_the_next_start_begins() {
-    let Some(broker) = Broker::with_topic("reset", 1, &[]) else { return };
+    let broker = Broker::with_topic("reset", 1, &[]);
     broker.fill(0, 0..10);
     let queue = broker.queue(0);
     let mut member = Member::joined(broker.source(), 1);
@@ -342,9 +336,10 @@ fn offsets_that_an_operator_has_reset_are_where_the_next_start_begins() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn messages_deleted_by_retention_are_a_reset() {
     for settings in [RANGE, COOPERATIVE] {
-        let Some(broker) = Broker::with_topic("retention", 2, &[]) else { return };
+        let broker = Broker::with_topic("retention", 2, &[]);
         broker.fill(0, 0..10);
         broker.delete_before(0, 6);
         let queue = broker.queue(0);
@@ -365,8 +360,9 @@ fn messages_deleted_by_retention_are_a_reset() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn partitions_that_are_added_are_assigned_and_disturb_nothing() {
-    let Some(broker) = Broker::with_topic("added", 1, &[]) else { return };
+    let broker = Broker::with_topic("added", 1, &[]);
     broker.fill(0, 0..10);
     let builder = broker
         .source()
@@ -388,8 +384,9 @@ fn partitions_that_are_added_are_assigned_and_disturb_nothing() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn records_that_are_deleted_during_a_catch_up_are_reported_once() {
-    let Some(broker) = Broker::with_topic("trimmed", 3, &[]) else { return };
+    let broker = Broker::with_topic("trimmed", 3, &[]);
     let producer = KafkaProducer::builder(&broker.servers).set("compression.type", "lz4");
     let producer = producer.build().unwrap();
     let sent = producer.send_all(|bulk| {
@@ -421,8 +418,9 @@ fn records_that_are_deleted_during_a_catch_up_are_reported_once() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_member_with_a_rack_finds_added_partitions() {
-    let Some(broker) = Broker::with_topic("added-rack", 1, &[]) else { return };
+    let broker = Broker::with_topic("added-rack", 1, &[]);
     let mut member = Member::joined(broker.source().set("client.rack", "a"), 1);
     let more = NewPartitions::new(&broker.topic, 3);
     block_on(broker.admin.create_partitions(&[more], &AdminOptions::new())).unwrap();
@@ -431,9 +429,10 @@ fn a_member_with_a_rack_finds_added_partitions() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_pattern_takes_every_topic_that_matches_also_one_that_is_made_later() {
     for settings in [RANGE, COOPERATIVE, ("group.protocol", "consumer")] {
-        let Some(broker) = Broker::with_topic("pattern", 2, &[]) else { return };
+        let broker = Broker::with_topic("pattern", 2, &[]);
         // Match the topic itself, and the topic with the suffix `-more`.
         let pattern = format!("^{}(-more)?$", broker.topic);
         let mut member = Member::joined(
@@ -462,10 +461,11 @@ fn a_pattern_takes_every_topic_that_matches_also_one_that_is_made_later() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn what_finished_is_committed_in_the_revoke_of_every_protocol() {
     let new = ("group.protocol", "consumer");
     for settings in [RANGE, COOPERATIVE, new] {
-        let Some(broker) = Broker::with_topic("revoke", 2, &[]) else { return };
+        let broker = Broker::with_topic("revoke", 2, &[]);
         for index in 0..2 {
             broker.fill(index, 0..10);
         }
@@ -504,8 +504,9 @@ fn what_finished_is_committed_in_the_revoke_of_every_protocol() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_static_member_that_restarts_disturbs_nobody() {
-    let Some(broker) = Broker::with_topic("static", 2, &[]) else { return };
+    let broker = Broker::with_topic("static", 2, &[]);
     let source = |id: &str| {
         broker
             .source()

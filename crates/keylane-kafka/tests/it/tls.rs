@@ -22,17 +22,11 @@ struct Secured {
 }
 
 impl Secured {
-    fn with_topic(test: &str) -> Option<Self> {
-        let broker = Broker::with_topic(test, 1, &[])?;
-        let named = |name: &str| std::env::var(name).ok();
-        let (servers, certificate) = (named("KEYLANE_KAFKA_TLS"), named("KEYLANE_KAFKA_CA"));
-        let (Some(servers), Some(certificate)) = (servers, certificate) else {
-            keylane_harness::skipped!(
-                "{test} needs KEYLANE_KAFKA_TLS=host:port and KEYLANE_KAFKA_CA=file"
-            );
-            return None;
-        };
-        Some(Self { broker, servers, certificate })
+    fn with_topic(test: &str) -> Self {
+        let broker = Broker::with_topic(test, 1, &[]);
+        let servers = keylane_harness::required("KEYLANE_KAFKA_TLS");
+        let certificate = keylane_harness::required("KEYLANE_KAFKA_CA");
+        Self { broker, servers, certificate }
     }
 
     fn source(&self, certificate: &str) -> KafkaSourceBuilder {
@@ -44,8 +38,9 @@ impl Secured {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_TLS"]
 fn messages_and_commits_go_through_tls() {
-    let Some(secured) = Secured::with_topic("tls") else { return };
+    let secured = Secured::with_topic("tls");
     let (topic, queue) = (&secured.broker.topic, QueueId::new(&secured.broker.topic, 0));
     let producer = KafkaProducer::builder(&secured.servers)
         .set("security.protocol", "ssl")
@@ -68,8 +63,9 @@ fn messages_and_commits_go_through_tls() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_TLS"]
 fn a_broker_whose_certificate_is_not_trusted_is_named_with_the_reason() {
-    let Some(secured) = Secured::with_topic("stranger") else { return };
+    let secured = Secured::with_topic("stranger");
     let folder = tempfile::tempdir().unwrap();
     let stranger = folder.path().join("stranger.pem");
     std::fs::write(&stranger, include_str!("tls/stranger.pem")).unwrap();

@@ -53,8 +53,8 @@ fn publishing_logs_no_warning_about_fatal_errors() {
 
 /// Redrives a large message of key "big", 20 small ones of other keys, and a small one of "big". Returns
 /// the result, the number of confirmed letters, and the sizes of the stored payloads.
-fn redrive_behind(large: Vec<u8>) -> Option<(Result<(), String>, usize, Vec<usize>)> {
-    let broker = Broker::with_topic("redrive", 1, &[])?;
+fn redrive_behind(large: Vec<u8>) -> (Result<(), String>, usize, Vec<usize>) {
+    let broker = Broker::with_topic("redrive", 1, &[]);
     let mut topics = KafkaTopics::new(&broker.servers, &ClientProperties::default()).unwrap();
     crate::engine::until("the topic has a leader", || {
         topics.queues(&broker.topic).map(drop).map_err(|error| error.to_string())
@@ -75,28 +75,31 @@ fn redrive_behind(large: Vec<u8>) -> Option<(Result<(), String>, usize, Vec<usiz
     let (queue, range) = topics.queues(&broker.topic).unwrap().remove(0);
     let sizes =
         read_range(&mut topics, queue, range).map(|it| it.unwrap().payload().unwrap().len());
-    Some((result.map_err(|error| error.to_string()), confirmed, sizes.collect()))
+    (result.map_err(|error| error.to_string()), confirmed, sizes.collect())
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_message_that_fits_only_compressed_is_redriven() {
-    let Some(redriven) = redrive_behind(vec![7; 3 << 20]) else { return };
+    let redriven = redrive_behind(vec![7; 3 << 20]);
     assert_eq!(redriven, (Ok(()), 22, [vec![3 << 20], vec![1; 20], vec![2]].concat()));
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_message_that_never_fits_holds_back_only_its_key() {
     let mut random = Prng::new(1);
     let noise = (0..1 << 18).flat_map(|_| random.next_u64().to_le_bytes()).collect();
-    let Some((result, confirmed, sizes)) = redrive_behind(noise) else { return };
+    let (result, confirmed, sizes) = redrive_behind(noise);
     let error = result.unwrap_err();
     assert!(error.contains("key \"big\"") && error.contains("too large"), "{error}");
     assert_eq!((confirmed, sizes), (20, vec![1; 20]));
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_redrive_is_refused_once_a_second_group_subscribes_or_has_offsets() {
-    let Some(broker) = Broker::with_topic("readers", 2, &[]) else { return };
+    let broker = Broker::with_topic("readers", 2, &[]);
     let mut topics = KafkaTopics::new(&broker.servers, &ClientProperties::default()).unwrap();
     let [billing, shipping, audit] =
         ["billing", "shipping", "audit"].map(|name| format!("{}-{name}", broker.topic));

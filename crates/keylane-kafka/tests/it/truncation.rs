@@ -171,8 +171,9 @@ mod real_broker {
 
     /// With `read_committed`, a lookup of the end stops at the open transaction.
     #[test]
+    #[ignore = "needs KEYLANE_KAFKA"]
     fn an_open_transaction_discards_no_list() {
-        let Some(broker) = Broker::with_topic("open-transaction", 1, &[]) else { return };
+        let broker = Broker::with_topic("open-transaction", 1, &[]);
         let topic = &broker.topic;
         produce(&broker.producer(), topic, 0..600);
         let transaction = broker.transactional();

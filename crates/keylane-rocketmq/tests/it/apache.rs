@@ -26,12 +26,6 @@ const QUICK_START: &str = "-XX:TieredStopAtLevel=1";
 /// The default logging of version 5 is slow to start. The path is relative to a test's folder.
 const LOG_ERRORS_ONLY: &str = "-Drmq.logback.configurationFile=conf/errors.xml";
 
-/// Reports that a test is skipped for this reason, or fails it in CI.
-pub(crate) fn skip(test: &str, why: &str) {
-    assert!(std::env::var("CI").as_deref() != Ok("true"), "{test}: {why}");
-    keylane_harness::skipped!("{test}: {why}");
-}
-
 /// Returns a folder that persists across test runs.
 fn kept(name: &str) -> PathBuf {
     let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
@@ -40,8 +34,8 @@ fn kept(name: &str) -> PathBuf {
 }
 
 /// Returns the class path of the Java members; see `benches/peers/rocketmq`.
-pub(crate) fn peers() -> Result<String, String> {
-    xtask::brokers::peers(Broker::Rocketmq)
+pub(crate) fn peers() -> String {
+    xtask::brokers::peers(Broker::Rocketmq).unwrap()
 }
 
 /// Returns a command for a Java process that writes nothing to the user's home folder.
@@ -71,24 +65,23 @@ pub(crate) struct Apache {
 }
 
 impl Apache {
-    /// Starts a cluster whose broker expires locks after `lease`. Returns `None` if the test is
-    /// skipped.
-    pub(crate) fn start(test: &str, lease: Duration) -> Option<Self> {
+    /// Starts a cluster whose broker expires locks after `lease`.
+    pub(crate) fn start(test: &str, lease: Duration) -> Self {
         Self::launch(test, lease, "", &[("broker", "")])
     }
 
     /// Starts a cluster with additional broker settings.
-    pub(crate) fn with_settings(test: &str, settings: &str) -> Option<Self> {
+    pub(crate) fn with_settings(test: &str, settings: &str) -> Self {
         Self::launch(test, Duration::from_secs(60), "", &[("broker", settings)])
     }
 
     /// Starts two replicas, and a controller in the name server.
-    pub(crate) fn replicated(test: &str, lease: Duration) -> Option<Self> {
+    pub(crate) fn replicated(test: &str, lease: Duration) -> Self {
         Self::launch(test, lease, CONTROLLER, &[("first", REPLICA), ("second", REPLICA)])
     }
 
     /// Starts a master that replicates synchronously, and the process `slave`.
-    pub(crate) fn with_slave(test: &str) -> Option<Self> {
+    pub(crate) fn with_slave(test: &str) -> Self {
         let master = "brokerRole=SYNC_MASTER\ntotalReplicas=2\ninSyncReplicas=2\n\
                       slaveTimeout=1000\nsyncFlushTimeout=1000\n";
         let brokers = [("broker", master), ("slave", "brokerRole=SLAVE\nbrokerId=1\n")];
@@ -97,21 +90,21 @@ impl Apache {
 
     /// Starts a name server that serves ordered topics, `broker-a`, and `broker-b` as the process
     /// `second`.
-    pub(crate) fn with_ordered_topics(test: &str) -> Option<Self> {
+    pub(crate) fn with_ordered_topics(test: &str) -> Self {
         let brokers = [("broker", ""), ("second", "brokerName=broker-b\n")];
         Self::launch(test, Duration::from_secs(60), "orderMessageEnable=true\n", &brokers)
     }
 
     /// Starts `broker-a`, and `broker-b` as the process `second`. Both expire locks after `lease`.
-    pub(crate) fn with_two_brokers(test: &str, lease: Duration) -> Option<Self> {
+    pub(crate) fn with_two_brokers(test: &str, lease: Duration) -> Self {
         Self::launch(test, lease, "", &[("broker", ""), ("second", "brokerName=broker-b\n")])
     }
 
     /// Starts the masters `broker-a` and `broker-b` with additional settings, and a proxy.
-    pub(crate) fn proxied(test: &str, settings: &str) -> Option<Self> {
+    pub(crate) fn proxied(test: &str, settings: &str) -> Self {
         let second = format!("brokerName=broker-b\n{settings}");
         let brokers = [("broker", settings), ("broker-b", &second)];
-        let mut apache = Self::launch(test, Duration::from_secs(600), "", &brokers)?;
+        let mut apache = Self::launch(test, Duration::from_secs(600), "", &brokers);
         let client = Client::new([apache.address()]).unwrap();
         let masters = || client.route("DefaultCluster").map_or(0, |route| route.masters().count());
         wait("both brokers are registered", || masters() == 2);
@@ -124,7 +117,7 @@ impl Apache {
         // On a busy machine, a proxy exits if its first request to the brokers times out.
         let booted = apache.try_boot("proxy").or_else(|_| apache.try_boot("proxy"));
         booted.or_else(|_| apache.try_boot("proxy")).unwrap();
-        Some(apache)
+        apache
     }
 
     fn launch(
@@ -132,15 +125,12 @@ impl Apache {
         lease: Duration,
         name_server: &str,
         brokers: &[(&'static str, &str)],
-    ) -> Option<Self> {
-        if !real::is_there(test) {
-            return None;
-        }
+    ) -> Self {
         let has_proxy = brokers.iter().any(|(name, _)| *name == "broker-b");
         let jars =
             kept(&format!("apache-{}{}", real::version(), if has_proxy { "-proxy" } else { "" }));
         let jars = RocketmqJars::fetch(&jars, &real::version(), has_proxy);
-        let jars = jars.map_err(|why| skip(test, &why)).ok()?;
+        let jars = jars.unwrap();
         // Use a file lock, because nextest runs each test in its own process.
         let alone = fs::File::create(kept("alone").join(real::version())).unwrap();
         alone.lock().unwrap();
@@ -178,7 +168,7 @@ impl Apache {
             apache.boot(name);
         }
         apache.wait();
-        Some(apache)
+        apache
     }
 
     fn configure(&self, name: &str, text: &str, broker_port: u16) {

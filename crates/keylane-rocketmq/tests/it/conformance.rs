@@ -264,8 +264,8 @@ mod real_broker {
         type Source = RocketMqSource;
 
         fn new(queues: u32) -> Self {
-            let real = crate::real::real("conformance", queues);
-            Self { real: real.unwrap(), other: None }
+            let real = crate::real::real(queues);
+            Self { real, other: None }
         }
 
         fn capabilities() -> Capabilities {
@@ -347,15 +347,8 @@ mod real_broker {
         }
     }
 
-    macro_rules! with_a_broker {
-        ($rule:ident, $fixture:ty) => {
-            #[test]
-            fn $rule() {
-                if crate::real::is_there(stringify!($rule)) {
-                    keylane_testkit::conformance::rules::$rule::<$fixture>();
-                }
-            }
-        };
-    }
-    keylane_testkit::for_each_source_rule!(with_a_broker, RealBroker);
+    keylane_testkit::source_conformance!(
+        #[ignore = "needs KEYLANE_ROCKETMQ"]
+        RealBroker
+    );
 }

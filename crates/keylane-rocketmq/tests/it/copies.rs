@@ -191,9 +191,9 @@ fn contents(messages: &[Message]) -> Vec<[Option<&[u8]>; 2]> {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_stores_and_redrives_letters_whatever_the_message_type() {
-    let test = "real_broker_stores_and_redrives_letters_whatever_the_message_type";
-    let Some(real) = real(test, 2) else { return };
+    let real = real(2);
     let dead = typed_topic(&real, "dead", "NORMAL");
     let messages = grouped(real.route.readable()[0], 20);
     let mut sink =
@@ -214,9 +214,9 @@ fn real_broker_stores_and_redrives_letters_whatever_the_message_type() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_names_the_other_group_that_a_redrive_would_reach() {
-    let test = "real_broker_names_the_other_group_that_a_redrive_would_reach";
-    let Some(real) = real(test, 2) else { return };
+    let real = real(2);
     let (origin, dead) = (real.route.readable()[0], typed_topic(&real, "dead", "NORMAL"));
     let mut sink =
         RocketMqDeadLetters::to_topic([&real.server], dead.topic(), real::access()).unwrap();
@@ -244,6 +244,7 @@ fn real_broker_names_the_other_group_that_a_redrive_would_reach() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_with_lite_topics_serves_them_through_their_parent() {
     let test = "real_broker_with_lite_topics_serves_them_through_their_parent";
     if !real::version().starts_with("5.5.") || real::is_behind_a_proxy() {
@@ -252,7 +253,7 @@ fn real_broker_with_lite_topics_serves_them_through_their_parent() {
         );
     }
     let settings = "enableLmq=true\nenableMultiDispatch=true\n";
-    let Some(apache) = Apache::with_settings(test, settings) else { return };
+    let apache = Apache::with_settings(test, settings);
     let real = real::real_at(apache.address(), 1);
     let (parent, dead) = (typed_topic(&real, "lite", "LITE"), typed_topic(&real, "dead", "NORMAL"));
     for (id, entity) in [("1", "chat-7"), ("2", "chat-8"), ("3", "chat-7")] {
@@ -300,10 +301,9 @@ fn round_trip(real: &Real, name: &str, messages: &[Message], to: QueueId) -> Vec
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_keeps_the_ids_of_a_java_batch_in_a_redrive() {
-    let Some(real) = real("real_broker_keeps_the_ids_of_a_java_batch_in_a_redrive", 2) else {
-        return;
-    };
+    let real = real(2);
     let queue = typed_topic(&real, "bank", "NORMAL");
     java(&real.group, &["batch", &real.server, queue.topic(), "10"]).unwrap();
     let sent = read_all(&real, queue, 10);
@@ -312,9 +312,9 @@ fn real_broker_keeps_the_ids_of_a_java_batch_in_a_redrive() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_keeps_the_ids_of_unnamed_messages_across_topics() {
-    let test = "real_broker_keeps_the_ids_of_unnamed_messages_across_topics";
-    let Some(real) = real(test, 2) else { return };
+    let real = real(2);
     let [queue, other] = ["bank", "other"].map(|name| typed_topic(&real, name, "NORMAL"));
     real.client.send_batch(queue, &["+100"; 3].map(Outgoing::new)).unwrap();
     let sent = read_all(&real, queue, 3);
@@ -324,8 +324,9 @@ fn real_broker_keeps_the_ids_of_unnamed_messages_across_topics() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_keeps_the_ids_of_a_retry_topics_message() {
-    let Some(real) = real("real_broker_keeps_the_ids_of_a_retry_topics_message", 2) else { return };
+    let real = real(2);
     let queue = typed_topic(&real, "bank", "NORMAL");
     let headers = [("RETRY_TOPIC", Some(queue.topic())), ("UNIQ_KEY", Some("U"))];
     let retry = QueueId::on_broker("%RETRY%g", queue.broker().unwrap(), 0);

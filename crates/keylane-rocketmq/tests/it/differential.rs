@@ -41,8 +41,9 @@ fn until_unhealthy(running: &Running, cause: &str) {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn a_java_producer_orders_by_queue_and_sets_unique_keys() {
-    let Some(pair) = Pair::with_queues(3) else { return };
+    let pair = Pair::with_queues(3);
     if pair.0[0].real.route.masters().count() > 1 {
         return keylane_harness::skipped!("Java's member reports queues without their broker");
     }
@@ -63,8 +64,9 @@ fn a_java_producer_orders_by_queue_and_sets_unique_keys() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn a_sql_filter_is_applied_and_commits_pass_its_gaps() {
-    let Some(pair) = Pair::shared() else { return };
+    let pair = Pair::shared();
     let observed = pair.same(|run| {
         run.put(0..2_000);
         let filter = "amount BETWEEN 1000 AND 1100 AND TAGS = 'paid'";
@@ -74,11 +76,12 @@ fn a_sql_filter_is_applied_and_commits_pass_its_gaps() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn invalid_sql_consumes_nothing() {
     if is_behind_a_proxy() {
         return keylane_harness::skipped!("a proxy accepts any SQL, from both clients");
     }
-    let Some(pair) = Pair::shared() else { return };
+    let pair = Pair::shared();
     let [java, keylane] = pair.run(|run| {
         run.put(0..5);
         Running::start(run.kind, &run.real, Options { filter: "amount >", is_sql: true, ..ALL })
@@ -91,6 +94,7 @@ fn invalid_sql_consumes_nothing() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn tag_filters() {
     for (filter, wanted) in [("", &[0, 1, 2][..]), (" paid||BB ", &[0, 2]), ("Aa", &[1])] {
         let Some(pair) = Pair::deep() else { return };
@@ -103,6 +107,7 @@ fn tag_filters() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn a_stored_offset_wins_over_the_start_position() {
     let Some(pair) = Pair::deep() else { return };
     let observed = pair.same(|run| {
@@ -114,6 +119,7 @@ fn a_stored_offset_wins_over_the_start_position() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn only_java_ignores_the_start_position_on_young_queues() {
     for (by_time, first) in [(false, 20), (true, 10)] {
         let Some(pair) = Pair::deep() else { return };
@@ -129,6 +135,7 @@ fn only_java_ignores_the_start_position_on_young_queues() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn a_young_queue_that_was_added_is_read_from_its_start() {
     let Some(pair) = Pair::deep() else { return };
     let observed = pair.same(|run| {
@@ -142,6 +149,7 @@ fn a_young_queue_that_was_added_is_read_from_its_start() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn queues_whose_first_messages_expired_and_a_broker_without_sql() {
     let name = "queues_whose_first_messages_expired_and_a_broker_without_sql";
     let hours: Vec<String> = (0..24).map(|hour| format!("{hour:02}")).collect();
@@ -151,7 +159,7 @@ fn queues_whose_first_messages_expired_and_a_broker_without_sql() {
         hours.join(";")
     );
     let apache = is_deep(name).then(|| Apache::with_settings(name, &settings));
-    let Some(apache) = apache.flatten() else { return };
+    let Some(apache) = apache else { return };
     let [filler, pairs @ ..] = [(); 5].map(|()| Pair::at(&apache.address(), 2));
     let runs = || pairs.iter().flat_map(|pair| &pair.0);
     runs().for_each(|run| run.put(0..10));
@@ -189,12 +197,14 @@ fn past_the_end(pair: &Pair, stored: u64) -> [Observed; 2] {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn only_keylane_replays_from_an_offset_just_past_the_end() {
-    let Some(pair) = Pair::shared() else { return };
+    let pair = Pair::shared();
     assert_eq!(past_the_end(&pair, 201), [expect(200..205, 205), expect(0..205, 205)]);
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn only_keylane_replays_from_an_offset_far_past_the_end() {
     let Some(pair) = Pair::deep() else { return };
     assert_eq!(past_the_end(&pair, 900), [expect(200..205, 205), expect(0..205, 205)]);
@@ -202,6 +212,7 @@ fn only_keylane_replays_from_an_offset_far_past_the_end() {
 
 /// Java's result depends on when its next pull arrives, so this runs Keylane alone.
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn a_recreated_shorter_topic_loses_nothing() {
     for keeps_running in [true, false] {
         let Some(Pair([_, run])) = Pair::deep() else { return };
@@ -219,6 +230,7 @@ fn a_recreated_shorter_topic_loses_nothing() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn consecutive_resets_under_traffic_are_followed() {
     let Some(pair) = Pair::deep() else { return };
     let observed = pair.same(|run| {
@@ -259,11 +271,12 @@ fn blocked_until_allowed(pair: &Pair, filter: &'static str, cause: &str, allow: 
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn a_group_that_is_forbidden_to_read_receives_nothing() {
     if is_before_5() {
         return keylane_harness::skipped!("version 4 cannot forbid a topic for one group");
     }
-    for (pair, filter) in [(Pair::shared(), "*"), (Pair::deep(), "paid || Aa || BB")] {
+    for (pair, filter) in [(Some(Pair::shared()), "*"), (Pair::deep(), "paid || Aa || BB")] {
         let Some(pair) = pair else { return };
         if is_behind_a_proxy() {
             // A proxy adds the filter to each pull, and brokers do not check such pulls.
@@ -282,6 +295,7 @@ fn a_group_that_is_forbidden_to_read_receives_nothing() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn a_disabled_group_receives_nothing() {
     let Some(pair) = Pair::deep() else { return };
     blocked_until_allowed(&pair, "*", "consumeEnable=false", |run, allowed| {
@@ -290,8 +304,9 @@ fn a_disabled_group_receives_nothing() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn the_attempt_limit_applies_although_no_message_succeeds() {
-    let Some(pair) = Pair::with_queues(1) else { return };
+    let pair = Pair::with_queues(1);
     let observed = pair.same(|run| {
         if matches!(run.kind, Kind::Java) && is_behind_a_proxy() {
             create_topic(&run.real.client, &format!("%RETRY%{}", run.real.group), 1);
@@ -306,9 +321,10 @@ fn the_attempt_limit_applies_although_no_message_succeeds() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn suspended_messages_are_retried_in_order_then_dead_lettered() {
     // One queue, because a broker may fail concurrent sends that create the dead-letter topic.
-    let Some(pair) = Pair::with_queues(1) else { return };
+    let pair = Pair::with_queues(1);
     let observed = pair.same(|run| {
         if matches!(run.kind, Kind::Java) && is_behind_a_proxy() {
             // Java needs the retry topic's route, and no heartbeat reaches a broker to create it.
@@ -334,6 +350,7 @@ fn suspended_messages_are_retried_in_order_then_dead_lettered() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn without_retry_queues_a_dead_letter_blocks_its_queue() {
     if is_behind_a_proxy() {
         return keylane_harness::skipped!(
@@ -359,8 +376,9 @@ fn without_retry_queues_a_dead_letter_blocks_its_queue() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn a_mixed_group_that_allocates_by_circle_reads_every_queue() {
-    let Some(Pair([run, _])) = Pair::with_queues(4) else { return };
+    let Pair([run, _]) = Pair::with_queues(4);
     let options = Options { by_circle: true, ..ALL };
     let [java, keylane] =
         [Kind::Java, Kind::Keylane].map(|kind| Running::start(kind, &run.real, options).unwrap());

@@ -97,9 +97,10 @@ fn letters_go_to_another_broker_while_their_own_is_not_durable() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_with_a_hung_slave_fails_sends_and_letters() {
     let name = "real_broker_with_a_hung_slave_fails_sends_and_letters";
-    let Some(apache) = is_deep(name).then(|| Apache::with_slave(name)).flatten() else { return };
+    let Some(apache) = is_deep(name).then(|| Apache::with_slave(name)) else { return };
     let client = Client::new([apache.address()]).unwrap();
     let [input, dead] = ["t", "dead"].map(|topic| create_topic(&client, topic, 1).writable()[0]);
     let mut sink =

@@ -66,11 +66,11 @@ struct Stage {
 
 impl Stage {
     /// Creates a stage on the broker that all tests share.
-    fn shared(test: &str, queues: u32, scope: Scope) -> Option<Self> {
-        let real = real(test, queues)?;
+    fn shared(queues: u32, scope: Scope) -> Self {
+        let real = real(queues);
         let queues = real.route.readable().to_vec();
         let real::Real { server, client, topic, group, .. } = real;
-        Some(Self { server, client, topic, group, queues, recorder: Recorder::new(scope) })
+        Self { server, client, topic, group, queues, recorder: Recorder::new(scope) }
     }
 
     /// Creates a stage on the test's own broker.

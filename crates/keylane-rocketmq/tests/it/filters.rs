@@ -48,9 +48,9 @@ fn subscribe_accepts_only_plain_tags() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_delivers_the_tags_that_only_subscribe_tags_accepts() {
-    let name = "real_broker_delivers_the_tags_that_only_subscribe_tags_accepts";
-    let Some(real) = real(name, 1) else { return };
+    let real = real(1);
     let queue = real.route.readable()[0];
     let tags = ["a|b", "a,b", "a b", "order_*", "v=2"];
     let all = ["a", "order_1"].into_iter().chain(tags);

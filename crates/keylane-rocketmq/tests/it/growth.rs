@@ -53,15 +53,14 @@ fn set_queues(real: &Real, readable: u32, writable: u32) {
 
 /// Follows the steps of "Add queues" in the RocketMQ guide.
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_keeps_order_if_new_queues_become_readable_last() {
     use keylane::{Consumer, Outcome, listen};
     use std::sync::{Arc, Mutex};
 
     const KEYS: usize = 20;
     logs::capture();
-    let Some(real) = real("real_broker_keeps_order_if_new_queues_become_readable_last", 2) else {
-        return;
-    };
+    let real = real(2);
     let send = |version: u8| {
         let route = real.client.route(&real.topic).unwrap();
         let send_one = |key: String| {

@@ -78,10 +78,9 @@ fn consume(config: Config, count: usize, is_stuck: fn(&Message) -> bool) -> Vec<
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_keeps_a_queue_selectors_order_by_default() {
-    let Some(real) = real("real_broker_keeps_a_queue_selectors_order_by_default", 4) else {
-        return;
-    };
+    let real = real(4);
     produce(&real, real.route.readable(), unique_keys);
     for message in consume(real.config(), ACCOUNTS * STEPS, |_| false) {
         let [account, step] = account_and_step(&message);
@@ -90,9 +89,9 @@ fn real_broker_keeps_a_queue_selectors_order_by_default() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_orders_one_topic_by_keys_and_another_by_queue() {
-    let name = "real_broker_orders_one_topic_by_keys_and_another_by_queue";
-    let Some(real) = real(name, 4) else { return };
+    let real = real(4);
     let accounts = format!("{}-accounts", real.topic);
     produce(&real, real.route.readable(), unique_keys);
     let route = create_topic(&real.client, &accounts, 2);

@@ -135,9 +135,9 @@ fn number(message: &Message) -> usize {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_stores_outputs_in_normal_and_fifo_topics_where_send_sharded_would() {
-    let test = "real_broker_stores_outputs_in_normal_and_fifo_topics_where_send_sharded_would";
-    let Some(real) = real(test, 2) else { return };
+    let real = real(2);
     let normal = format!("{}-normal", real.topic);
     let route = real::create_topic(&real.client, &normal, 4);
     let fifo = typed_topic(&real, "fifo", "FIFO");
@@ -169,10 +169,11 @@ fn real_broker_stores_outputs_in_normal_and_fifo_topics_where_send_sharded_would
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_with_a_low_size_limit_blocks_only_the_key_of_a_larger_output() {
     let test = "real_broker_with_a_low_size_limit_blocks_only_the_key_of_a_larger_output";
     let apache = real::is_deep(test).then(|| Apache::with_settings(test, "maxMessageSize=32768\n"));
-    let Some(apache) = apache.flatten() else { return };
+    let Some(apache) = apache else { return };
     let real = real::real_at(apache.address(), 1);
     real::create_topic(&real.client, "out", 1);
     send(&real, (0..100).map(|n| (format!("key-{n}"), n.to_string())));

@@ -84,12 +84,13 @@ impl Drop for Killed {
 /// The member connects directly, so no member list shows the gRPC consumer. That consumer's offsets
 /// show only when it is ahead of the member, so the member's handler fails while it runs.
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_a_grpc_fifo_consumer_in_the_group_is_a_problem() {
     let test = "a_grpc_fifo_consumer_in_the_group";
     if real::is_before_5() || !real::is_deep(test) {
         return;
     }
-    let Some(cluster) = Apache::proxied(test, RocketmqJars::POP) else { return };
+    let cluster = Apache::proxied(test, RocketmqJars::POP);
     let class_path = grpc_peer().unwrap();
     let real = real::real_at(cluster.address(), 2);
     real.configure_group(&json!({"groupName": real.group, "consumeMessageOrderly": true}));

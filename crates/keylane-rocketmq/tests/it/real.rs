@@ -59,15 +59,6 @@ pub(crate) struct Real {
     pub(crate) route: Arc<Route>,
 }
 
-/// Returns whether a name server is configured, and reports the test as skipped if not.
-pub(crate) fn is_there(test: &str) -> bool {
-    let there = std::env::var_os("KEYLANE_ROCKETMQ").is_some();
-    if !there {
-        keylane_harness::skipped!("{test} needs a name server, KEYLANE_ROCKETMQ=host:port");
-    }
-    there
-}
-
 /// The broker's version, as Maven names it.
 pub(crate) fn version() -> String {
     std::env::var("KEYLANE_ROCKETMQ_VERSION").unwrap_or_else(|_| "5.3.3".to_owned())
@@ -79,17 +70,17 @@ pub(crate) fn is_before_5() -> bool {
     version().starts_with("4.")
 }
 
-/// Creates a topic with this many queues. Returns `None` if no broker is configured.
-pub(crate) fn real(test: &str, queues: u32) -> Option<Real> {
-    is_there(test).then(|| real_at(std::env::var("KEYLANE_ROCKETMQ").unwrap(), queues))
+/// Creates a topic with this many queues on the broker in `KEYLANE_ROCKETMQ`.
+pub(crate) fn real(queues: u32) -> Real {
+    real_at(keylane_harness::required("KEYLANE_ROCKETMQ"), queues)
 }
 
 /// Returns whether long tests run, and reports the test as skipped if not.
 pub(crate) fn is_deep(test: &str) -> bool {
+    keylane_harness::required("KEYLANE_ROCKETMQ");
     let deep = std::env::var("KEYLANE_DEEP").as_deref() == Ok("1");
     if !deep {
-        // Name the broker's variable too, so that CI checks that some stage selects the test.
-        keylane_harness::skipped!("{test} needs KEYLANE_DEEP=1 and KEYLANE_ROCKETMQ");
+        keylane_harness::skipped!("{test} needs KEYLANE_DEEP=1");
     }
     deep
 }
@@ -201,8 +192,9 @@ fn numbers(range: std::ops::Range<u32>) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn messages_offsets_and_commits() {
-    let Some(real) = real("messages_offsets_and_commits", 4) else { return };
+    let real = real(4);
     for index in 0..4 {
         real.put(index, 0..100);
         real.put(index, 100..150);
@@ -235,8 +227,9 @@ fn messages_offsets_and_commits() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn a_seek_by_time_skips_no_message_of_that_millisecond() {
-    let Some(real) = real("a_seek_by_time_skips_no_message_of_that_millisecond", 1) else { return };
+    let real = real(1);
     let queue = real.queue(0);
     // The messages of a batch have the same time.
     let batch: Vec<_> = numbers(0..20).into_iter().map(Outgoing::new).collect();
@@ -254,8 +247,9 @@ fn a_seek_by_time_skips_no_message_of_that_millisecond() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn keys_tags_headers_and_a_body_that_is_compressed() {
-    let Some(real) = real("keys_tags_headers_and_a_body_that_is_compressed", 1) else { return };
+    let real = real(1);
     let queue = real.queue(0);
     let long = "account-9: withdraw 5; ".repeat(1_000);
     for (tag, body) in [("x", "x"), ("y", "y"), ("x", &long[..])] {
@@ -279,8 +273,9 @@ fn keys_tags_headers_and_a_body_that_is_compressed() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn a_message_that_arrives_ends_the_brokers_hold() {
-    let Some(real) = real("a_message_that_arrives_ends_the_brokers_hold", 1) else { return };
+    let real = real(1);
     let queue = real.queue(0);
     let mut member = Member::reading(real.config().hold(Duration::from_secs(60)), &[queue]);
     let end = member.until("end", |event| match event {
@@ -296,8 +291,9 @@ fn a_message_that_arrives_ends_the_brokers_hold() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn members_share_and_take_over_with_locks() {
-    let Some(real) = real("members_share_and_take_over_with_locks", 4) else { return };
+    let real = real(4);
     let never = Duration::from_secs(600);
     let mut first = Member::join(real.config().client_id("m1").rebalance_every(never));
     let queues: Vec<QueueId> = first.assigned(4).into_keys().collect();
@@ -340,10 +336,9 @@ fn ask_lock(member: &mut Member, queues: &[QueueId]) -> Vec<&'static str> {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn a_member_that_vanishes_is_replaced_and_its_lock_expires() {
-    let Some(real) = real("a_member_that_vanishes_is_replaced_and_its_lock_expires", 1) else {
-        return;
-    };
+    let real = real(1);
     let queue = real.queue(0);
     let mut first = Member::join(real.config().client_id("m1"));
     first.assigned(1);
@@ -369,9 +364,9 @@ fn a_member_that_vanishes_is_replaced_and_its_lock_expires() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn positions_that_do_not_exist_and_offsets_that_an_operator_moves() {
-    let name = "positions_that_do_not_exist_and_offsets_that_an_operator_moves";
-    let Some(real) = real(name, 1) else { return };
+    let real = real(1);
     let queue = real.queue(0);
     real.put(0, 0..50);
     // The broker would hold a pull for longer than a test waits.
@@ -406,8 +401,9 @@ fn positions_that_do_not_exist_and_offsets_that_an_operator_moves() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn a_dead_letter_is_in_the_dead_letter_topic_once() {
-    let Some(real) = real("a_dead_letter_is_in_the_dead_letter_topic_once", 1) else { return };
+    let real = real(1);
     let queue = real.queue(0);
     let dead_letters = create_dead_letter_topic(&real.client, &real.group);
     real.client.send(queue, &Outgoing::new("withdraw 5").key("account-9")).unwrap();
@@ -453,8 +449,9 @@ fn a_dead_letter_is_in_the_dead_letter_topic_once() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn a_backlog_of_dead_letters_is_stored_in_order() {
-    let Some(real) = real("a_backlog_of_dead_letters_is_stored_in_order", 1) else { return };
+    let real = real(1);
     create_dead_letter_topic(&real.client, &real.group);
     let server = [real.server.clone()];
     let mut sink = RocketMqDeadLetters::with_access(server, real.group.clone(), access()).unwrap();
@@ -484,8 +481,9 @@ fn a_backlog_of_dead_letters_is_stored_in_order() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn members_that_differ_are_reported() {
-    let Some(real) = real("members_that_differ_are_reported", 2) else { return };
+    let real = real(2);
     let mut first = Member::join(real.config().client_id("m1"));
     first.assigned(2);
     let other = real.config_of(&real.group).subscribe(real.topic.clone(), "x").retries(false);
@@ -510,8 +508,9 @@ fn members_that_differ_are_reported() {
 
 /// A broker may lose an acknowledged commit if a group's first commits are concurrent.
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn no_first_commit_is_lost_among_the_others() {
-    let Some(real) = real("no_first_commit_is_lost_among_the_others", 16) else { return };
+    let real = real(16);
     for round in 0..10 {
         let group = format!("{}-{round}", real.group);
         if is_behind_a_proxy() {

@@ -75,10 +75,9 @@ fn a_resend_for_another_group_is_refused() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_resends_a_message_with_its_key_and_topic() {
-    let Some(real) = real("real_broker_resends_a_message_with_its_key_and_topic", 1) else {
-        return;
-    };
+    let real = real(1);
     let source = RocketMqSource::new(real.config().retries(true)).unwrap();
     let client_id = source.client_id().to_owned();
     let (sender, calls) = mpsc::channel();

@@ -298,9 +298,9 @@ fn recreate(real: &Real, gap: Duration) {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_recreates_a_topic_without_refusing_a_pull() {
-    let name = "real_broker_recreates_a_topic_without_refusing_a_pull";
-    let Some(real) = real(name, 1) else { return };
+    let real = real(1);
     send(&real, 0..20);
     let run = Run::start(&real, real.config().hold(NEVER).check_every(NEVER));
     run.handles(0..20);
@@ -325,23 +325,26 @@ fn recreate_with_defaults(real: &Real, gap: Duration) {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_recreates_a_topic_within_two_seconds() {
-    let Some(real) = real("real_broker_recreates_a_topic_within_two_seconds", 1) else { return };
+    let real = real(1);
     recreate_with_defaults(&real, Duration::from_secs(2));
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_recreates_a_topic_after_40_seconds() {
     let name = "real_broker_recreates_a_topic_after_40_seconds";
-    let Some(real) = is_deep(name).then(|| real(name, 1)).flatten() else { return };
+    let Some(real) = is_deep(name).then(|| real(1)) else { return };
     recreate_with_defaults(&real, Duration::from_secs(40));
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_loses_messages_in_a_crash() {
     let name = "real_broker_loses_messages_in_a_crash";
     let apache = is_deep(name).then(|| Apache::with_settings(name, ""));
-    let Some(mut apache) = apache.flatten() else { return };
+    let Some(mut apache) = apache else { return };
     let [refilled, short] = [(); 2].map(|()| real_at(apache.address(), 1));
     // The locks expire during each restart, and no check sees a queue before it is refilled.
     let config = |real: &Real| real.config().lock_lease(Duration::from_secs(3));
@@ -373,9 +376,9 @@ fn real_broker_loses_messages_in_a_crash() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_replays_an_intact_queue_from_an_offset_past_its_end() {
-    let name = "real_broker_replays_an_intact_queue_from_an_offset_past_its_end";
-    let Some(real) = real(name, 1) else { return };
+    let real = real(1);
     send(&real, 0..1_000);
     real.configure_group(&serde_json::json!({"groupName": real.group}));
     let queue = real.route.readable()[0];

@@ -52,8 +52,9 @@ fn a_sink_has_the_credentials_of_its_config() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ_KEYS"]
 fn a_sink_from_a_config_stores_letters_over_tls() {
-    let Some(real) = secure("a_sink_from_a_config_stores_letters_over_tls", 1) else { return };
+    let real = secure(1);
     let origin = real.route.readable()[0];
     real.configure_group(&json!({"groupName": real.group}));
     let of_group = real::create_dead_letter_topic(&real.client, &real.group);
@@ -81,16 +82,10 @@ fn a_refusal_is_a_state_and_is_not_asked_for_in_a_loop() {
     assert_eq!(cluster.count("a", 34), 1, "one request, however often it is wanted");
 }
 
-/// Creates a topic on a broker that requires keys. Returns `None` if no such broker is configured.
-fn secure(test: &str, queues: u32) -> Option<Real> {
-    if std::env::var_os(real::KEYS).is_some() {
-        return real::real(test, queues);
-    }
-    keylane_harness::skipped!(
-        "{test} needs a broker that asks for keys, {}=access:secret",
-        real::KEYS
-    );
-    None
+/// Creates a topic on a broker that requires keys.
+fn secure(queues: u32) -> Real {
+    keylane_harness::required(real::KEYS);
+    real::real(queues)
 }
 
 fn trusting() -> Tls {
@@ -155,8 +150,9 @@ fn refused(real: &Real, access: Access) -> String {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ_KEYS"]
 fn a_wrong_secret_is_named() {
-    let Some(real) = secure("a_wrong_secret_is_named", 1) else { return };
+    let real = secure(1);
     let name = format!("wrong-{}", real.group);
     user(&real, &name, &[(format!("Topic:{}", real.topic), "SUB")]);
     let status = refused(&real, Access::new().keys(&name, "87654321").tls(trusting()));
@@ -165,8 +161,9 @@ fn a_wrong_secret_is_named() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ_KEYS"]
 fn a_missing_permission_names_the_resource() {
-    let Some(real) = secure("a_missing_permission_names_the_resource", 1) else { return };
+    let real = secure(1);
     let (topic, group) = (format!("Topic:{}", real.topic), format!("Group:{}", real.group));
     let only_topic = user(&real, &format!("topic-{}", real.group), &[(topic.clone(), "SUB")]);
     let status = refused(&real, only_topic);
@@ -179,8 +176,9 @@ fn a_missing_permission_names_the_resource() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ_KEYS"]
 fn a_client_in_the_clear_is_told_what_may_be_missing() {
-    let Some(real) = secure("a_client_in_the_clear_is_told_what_may_be_missing", 1) else { return };
+    let real = secure(1);
     let error = Client::new([real.server.clone()]).unwrap().route(&real.topic).unwrap_err();
     assert!(error.to_string().ends_with(" without a response: it may require TLS"), "{error}");
     let config = Config::new([real.server.clone()], "g").subscribe("t", "*");

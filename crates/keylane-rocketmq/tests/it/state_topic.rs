@@ -397,8 +397,9 @@ pub(crate) fn on_real_broker(real: &Real) -> (Group, Config, String) {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_repeats_nothing_in_a_deploy() {
-    let Some(real) = real::real("real_broker_repeats_nothing_in_a_deploy", 4) else { return };
+    let real = real::real(4);
     let (group, config, topic) = on_real_broker(&real);
     let mut earlier = 0;
     if real::is_behind_a_proxy() {
@@ -411,31 +412,27 @@ fn real_broker_repeats_nothing_in_a_deploy() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_repeats_nothing_of_a_verified_list() {
-    let Some(real) = real::real("real_broker_repeats_nothing_of_a_verified_list", 1) else {
-        return;
-    };
+    let real = real::real(1);
     let (group, config, topic) = on_real_broker(&real);
     real::create_topic(&real.client, &topic, 1);
     assert_eq!(restart_with_route_by(&group, &config.state_topic(topic)), 1);
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_voids_the_list_in_a_short_rollback() {
-    let Some(real) = real::real("real_broker_voids_the_list_in_a_short_rollback", 2) else {
-        return;
-    };
+    let real = real::real(2);
     let (group, config, topic) = on_real_broker(&real);
     real::create_topic(&real.client, &topic, 1);
     short_rollback(&group, &config, &topic);
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_is_consumed_while_the_state_topic_is_closed() {
-    let Some(real) = real::real("real_broker_is_consumed_while_the_state_topic_is_closed", 2)
-    else {
-        return;
-    };
+    let real = real::real(2);
     let (group, config, topic) = on_real_broker(&real);
     let route = real::create_topic(&real.client, &topic, 1);
     let config = config.state_topic(&topic);
@@ -457,16 +454,16 @@ fn real_broker_is_consumed_while_the_state_topic_is_closed() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_skips_nothing_under_another_filter_or_key() {
-    if let Some(real) = real::real("real_broker_skips_nothing_under_another_filter_or_key", 1) {
-        stream::on_real_broker(&real);
-    }
+    let real = real::real(1);
+    stream::on_real_broker(&real);
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_finds_a_record_behind_many_others_in_a_topic_with_eight_queues() {
-    let name = "real_broker_finds_a_record_behind_many_others_in_a_topic_with_eight_queues";
-    let Some(real) = real::real(name, 4) else { return };
+    let real = real::real(4);
     let (group, config, topic) = on_real_broker(&real);
     let first = real::create_topic(&real.client, &topic, 8).readable()[0];
     let config = config.state_topic(topic);

@@ -53,8 +53,9 @@ fn create_topic_refuses_to_change_a_topic() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_keeps_the_queues_of_an_existing_topic() {
-    let Some(real) = real("real_broker_keeps_the_queues_of_an_existing_topic", 8) else { return };
+    let real = real(8);
     assert_refused(&real.client, &real.topic, 4);
     assert_eq!(real.client.create_topic(&real.topic, 8).unwrap(), real.route);
     let created = real.client.create_topic(&format!("{}-new", real.topic), 4).unwrap();
@@ -115,10 +116,11 @@ fn a_malformed_list_of_ordered_queues_fails_the_send() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_keeps_the_keys_of_an_ordered_topic_while_another_is_down() {
     let name = "real_broker_keeps_the_keys_of_an_ordered_topic";
     let apache = is_deep(name).then(|| Apache::with_ordered_topics(name));
-    let Some(mut apache) = apache.flatten() else { return };
+    let Some(mut apache) = apache else { return };
     let name_server = apache.address();
     let client = Client::new([&name_server]).unwrap();
     let until_masters = |topic: &str, count: usize| {
@@ -165,8 +167,9 @@ fn queues_that_only_producers_can_use_are_reported() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_with_a_write_only_topic_is_reported() {
-    let Some(real) = real("real_broker_with_a_write_only_topic_is_reported", 4) else { return };
+    let real = real(4);
     let (broker, address) = real.route.masters().next().unwrap();
     // Repeat each change, because the name server can miss one among other tests' changes.
     let configure = |queues: [u32; 2], permission: u8, readable: usize| {

@@ -192,8 +192,9 @@ fn a_trace_topic_that_hangs_drops_records_and_delays_no_message() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn a_real_broker_stores_the_records() {
-    let Some(real) = real::real("a_real_broker_stores_the_records", 2) else { return };
+    let real = real::real(2);
     let topic = format!("{}-trace", real.topic);
     real::create_topic(&real.client, &topic, 2);
     real.send(real.route.readable()[1], &[Outgoing::new("x")]);
@@ -204,10 +205,11 @@ fn a_real_broker_stores_the_records() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn mqadmin_shows_group_time_duration_and_result_for_each_listener_kind() {
     let settings = "traceTopicEnable=true\nmessageIndexEnable=true\nmaxHashSlotNum=1000\n\
                     maxIndexNum=10000\n";
-    let Some(apache) = Apache::with_settings("mqadmin_shows_traces", settings) else { return };
+    let apache = Apache::with_settings("mqadmin_shows_traces", settings);
     let real = real::real_at(apache.address(), 1);
     real.send(real.route.readable()[0], &[Outgoing::new("x").property("UNIQ_KEY", "AC1100")]);
     let members = KINDS.map(|kind| {

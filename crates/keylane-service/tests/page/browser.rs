@@ -39,12 +39,9 @@ pub(crate) struct Browser {
 }
 
 impl Browser {
-    /// Starts Chromium, or returns `None` if `KEYLANE_CHROMIUM` does not name the program.
-    pub(crate) fn start() -> Option<Self> {
-        let Some(program) = std::env::var_os("KEYLANE_CHROMIUM") else {
-            keylane_harness::skipped!("the status page needs a browser, KEYLANE_CHROMIUM=PROGRAM");
-            return None;
-        };
+    /// Starts the program in `KEYLANE_CHROMIUM`.
+    pub(crate) fn start() -> Self {
+        let program = keylane_harness::required("KEYLANE_CHROMIUM");
         let profile = TempDir::new().unwrap();
         let mut command = Command::new("sh");
         // The protocol uses descriptors 3 and 4.
@@ -72,7 +69,7 @@ impl Browser {
         it.call("Runtime.enable", json!({}));
         it.call("Log.enable", json!({}));
         it.call("Emulation.setFocusEmulationEnabled", json!({"enabled": true}));
-        Some(it)
+        it
     }
 
     pub(crate) fn call(&mut self, method: &str, params: Value) -> Value {

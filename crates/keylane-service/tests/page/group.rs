@@ -35,8 +35,9 @@ fn records(first: u32) -> [Value; 2] {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_CHROMIUM"]
 fn one_member_shows_and_resolves_an_incident_of_another_among_fifty() {
-    let Some(browser) = &mut Browser::start() else { return };
+    let browser = &mut Browser::start();
     let folder = tempfile::tempdir().unwrap();
     let log = Log::open(folder.path()).unwrap();
     log.ensure_topic("state", 1).unwrap();

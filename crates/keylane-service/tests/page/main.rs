@@ -69,8 +69,9 @@ fn confirm(browser: &mut Browser, toast: &str) {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_CHROMIUM"]
 fn an_incident_is_seen_and_resolved_with_the_keyboard() {
-    let Some(browser) = &mut Browser::start() else { return };
+    let browser = &mut Browser::start();
     let mut dispatcher = Dispatcher::start(6, &[TENANTS, ("call_timeout", "10s")]);
     dispatcher.start_traffic();
     sign_in(browser, &dispatcher);
@@ -134,8 +135,9 @@ fn an_incident_is_seen_and_resolved_with_the_keyboard() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_CHROMIUM"]
 fn keys_tenants_and_errors_stay_text() {
-    let Some(browser) = &mut Browser::start() else { return };
+    let browser = &mut Browser::start();
     let dispatcher = Dispatcher::start(1, &[TENANTS]);
     let markup = "<img src=x onerror=alert(1)>unknown\u{202e}\u{1b}";
     let long = format!("unknown-{}", "W".repeat(1_000));
@@ -162,8 +164,9 @@ fn keys_tenants_and_errors_stay_text() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_CHROMIUM"]
 fn a_thousand_partitions_and_a_hundred_thousand_blocked_keys_stay_usable() {
-    let Some(browser) = &mut Browser::start() else { return };
+    let browser = &mut Browser::start();
     let settings = [
         ("in_flight_max", "1000000"),
         ("in_flight_bytes_max", "1GiB"),
@@ -204,8 +207,9 @@ fn a_thousand_partitions_and_a_hundred_thousand_blocked_keys_stay_usable() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_CHROMIUM"]
 fn two_incidents_are_told_apart_by_their_causes() {
-    let Some(browser) = &mut Browser::start() else { return };
+    let browser = &mut Browser::start();
     let dispatcher = Dispatcher::start(6, &[TENANTS, ("circuit_breaker", "false")]);
     dispatcher.send((0..50).map(|n| format!("unknown-{n}")));
     dispatcher.start_traffic();

@@ -39,12 +39,8 @@ impl Drop for Balancer {
 }
 
 impl Programs {
-    fn find() -> Option<Self> {
-        let folder = std::env::var_os("KEYLANE_BALANCERS");
-        if folder.is_none() {
-            keylane_harness::skipped!("KEYLANE_BALANCERS is not set");
-        }
-        folder.map(|folder| Self(folder.into()))
+    fn find() -> Self {
+        Self(keylane_harness::required("KEYLANE_BALANCERS").into())
     }
 
     fn command(&self, name: &str, shell: &Shell) -> Command {
@@ -154,8 +150,9 @@ impl Store {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_BALANCERS"]
 fn instances_that_fail_or_hang_get_no_message_stuck() {
-    let Some(programs) = Programs::find() else { return };
+    let programs = Programs::find();
     for (is_http2, flag) in PROTOCOLS {
         for (hangs, keys, messages) in [(false, 1, 300), (false, 100, 3_000), (true, 100, 3_000)] {
             let (shell, store) = (Shell::new(), Store::default());
@@ -187,7 +184,7 @@ fn each_gets_half_its_share(change: Change) {
     const KEYS: usize = 32;
     const DELAY: Duration = Duration::from_millis(100);
 
-    let Some(programs) = Programs::find() else { return };
+    let programs = Programs::find();
     let run = |(is_http2, flag): (bool, &str)| {
         let (shell, store) = (Shell::new(), Store::default());
         let reserved = [(); 4].map(|()| reserve());
@@ -219,6 +216,7 @@ fn each_gets_half_its_share(change: Change) {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_BALANCERS"]
 fn new_instances_get_their_share_within_a_minute() {
     each_gets_half_its_share(|instances, start, ports| {
         instances.extend(ports[1..].iter().map(|port| start(*port)));
@@ -226,6 +224,7 @@ fn new_instances_get_their_share_within_a_minute() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_BALANCERS"]
 fn restarted_instances_get_their_share_within_a_minute() {
     each_gets_half_its_share(|instances, start, ports| {
         instances.extend(ports[1..3].iter().map(|port| start(*port)));
@@ -239,9 +238,10 @@ fn restarted_instances_get_their_share_within_a_minute() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_BALANCERS"]
 #[cfg(target_os = "linux")]
 fn a_full_front_end_does_not_use_up_the_descriptors() {
-    let Some(programs) = Programs::find() else { return };
+    let programs = Programs::find();
     let (shell, store) = (Shell::with_certificates(), Store::default());
     let instance = store.instance(0, false, Duration::from_millis(20));
     let balancer = programs.haproxy(&shell, &[instance.address.port()], Some(10));
@@ -258,8 +258,9 @@ fn a_full_front_end_does_not_use_up_the_descriptors() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_BALANCERS"]
 fn concurrency_reaches_its_limit_through_nginx() {
-    let Some(programs) = Programs::find() else { return };
+    let programs = Programs::find();
     for flag in ["", "--http1"] {
         let arrivals = Arc::new(AtomicUsize::new(0));
         let instance = Server::start(Options::default(), move |_| {
@@ -283,10 +284,11 @@ fn concurrency_reaches_its_limit_through_nginx() {
 
 /// nginx also ends each connection after 1,000 requests, which must cause no duplicate either.
 #[test]
+#[ignore = "needs KEYLANE_BALANCERS"]
 fn a_header_that_nginx_refuses_affects_only_its_message() {
     const MESSAGES: usize = 6_000;
 
-    let Some(programs) = Programs::find() else { return };
+    let programs = Programs::find();
     let instance = Server::start(Options::default(), |_| async { 200 });
     let shell = Shell::with_certificates();
     let balancer = programs.nginx(&shell, instance.address.port());
@@ -306,8 +308,9 @@ fn a_header_that_nginx_refuses_affects_only_its_message() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_BALANCERS"]
 fn a_configured_host_passes_nginx() {
-    let Some(programs) = Programs::find() else { return };
+    let programs = Programs::find();
     for flag in ["", "--http1"] {
         let instance = Server::start(Options::default(), |_| async { 200 });
         let shell = Shell::with_certificates();
@@ -323,10 +326,11 @@ fn a_configured_host_passes_nginx() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_BALANCERS"]
 fn reloads_of_nginx_cause_no_failure() {
     const KEYS: usize = 64;
 
-    let Some(programs) = Programs::find() else { return };
+    let programs = Programs::find();
     for flag in ["", "--http1"] {
         let (shell, store) = (Shell::with_certificates(), Store::default());
         let instance = store.instance(0, false, Duration::from_millis(50));

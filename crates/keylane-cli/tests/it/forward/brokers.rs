@@ -49,8 +49,9 @@ fn forward(client: &mut dyn TopicClient, source: &str, topic: &str, dead: &str) 
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn kafka_is_forwarded_in_key_order() {
-    let Some((servers, topic)) = broker("KEYLANE_KAFKA") else { return };
+    let (servers, topic) = broker("KEYLANE_KAFKA");
     let dead = format!("{topic}-dead");
     drop(kafka_topic(&servers, &dead));
     let first =
@@ -59,8 +60,9 @@ fn kafka_is_forwarded_in_key_order() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn kafka_topics_with_the_same_keys_have_independent_routes() {
-    let Some((servers, name)) = broker("KEYLANE_KAFKA") else { return };
+    let (servers, name) = broker("KEYLANE_KAFKA");
     let [down, healthy] = ["down", "healthy"].map(|end| format!("{name}-{end}"));
     let publish = |client: &mut dyn TopicClient, topic: &str| {
         let queue = client.queues(topic).unwrap()[0].0;
@@ -85,8 +87,9 @@ fn kafka_topics_with_the_same_keys_have_independent_routes() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn rocketmq_is_forwarded_in_key_order() {
-    let Some((servers, topic)) = broker("KEYLANE_ROCKETMQ") else { return };
+    let (servers, topic) = broker("KEYLANE_ROCKETMQ");
     let client = Client::new([&servers]).unwrap();
     let queue = client.create_topic(&topic, 2).unwrap().readable()[0];
     let (source, dead) = (format!("--rocketmq {servers}"), format!("%DLQ%{topic}"));
@@ -95,8 +98,9 @@ fn rocketmq_is_forwarded_in_key_order() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn rocketmq_dead_letters_can_go_to_an_ordinary_topic() {
-    let Some((servers, topic)) = broker("KEYLANE_ROCKETMQ") else { return };
+    let (servers, topic) = broker("KEYLANE_ROCKETMQ");
     let (client, dead) = (Client::new([&servers]).unwrap(), format!("{topic}-dead"));
     client.create_topic(&topic, 2).unwrap();
     client.create_topic(&dead, 1).unwrap();
@@ -133,14 +137,16 @@ fn forward_with_delay(client: &mut dyn TopicClient, source: &str, topic: &str) {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn kafka_is_forwarded_with_a_delay() {
-    let Some((servers, topic)) = broker("KEYLANE_KAFKA") else { return };
+    let (servers, topic) = broker("KEYLANE_KAFKA");
     forward_with_delay(&mut kafka_topic(&servers, &topic), &format!("--kafka {servers}"), &topic);
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn rocketmq_is_forwarded_with_a_delay() {
-    let Some((servers, topic)) = broker("KEYLANE_ROCKETMQ") else { return };
+    let (servers, topic) = broker("KEYLANE_ROCKETMQ");
     let client = Client::new([&servers]).unwrap();
     client.create_topic(&topic, 2).unwrap();
     forward_with_delay(&mut RocketMqTopics::new(client), &format!("--rocketmq {servers}"), &topic);

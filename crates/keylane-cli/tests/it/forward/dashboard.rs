@@ -87,12 +87,9 @@ fn check(programs: &Path, arguments: &[&str], input: &str) {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_PROMETHEUS"]
 fn each_query_of_the_dashboard_finds_something_and_each_alert_works() {
-    let Some(programs) = std::env::var_os("KEYLANE_PROMETHEUS").map(PathBuf::from) else {
-        return keylane_harness::skipped!(
-            "the dashboard needs Prometheus, KEYLANE_PROMETHEUS=FOLDER"
-        );
-    };
+    let programs = PathBuf::from(keylane_harness::required("KEYLANE_PROMETHEUS"));
     let (shell, endpoint, port) = (Shell::new(), Endpoint::start(|_| status(204)), reserve());
     // The rate limit keeps messages flowing for longer than the test may take.
     shell.fill_numbers(20_000, 5);

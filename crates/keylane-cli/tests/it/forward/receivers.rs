@@ -19,12 +19,10 @@ struct Python {
 }
 
 impl Python {
-    fn find() -> Option<Self> {
-        let program = std::env::var("KEYLANE_PYTHON");
-        let program =
-            program.inspect_err(|_| keylane_harness::skipped!("KEYLANE_PYTHON is not set")).ok()?;
+    fn find() -> Self {
+        let program = keylane_harness::required("KEYLANE_PYTHON");
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        Some(Self { program, url: format!("http://{}/", listener.local_addr().unwrap()), listener })
+        Self { program, url: format!("http://{}/", listener.local_addr().unwrap()), listener }
     }
 
     fn start(&self, shell: &Shell, script: &str, arguments: &[&str]) -> Process {
@@ -56,8 +54,9 @@ fn lines(shell: &Shell, file: &str) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_PYTHON"]
 fn libraries_parse_and_verify_the_requests() {
-    let Some(python) = Python::find() else { return };
+    let python = Python::find();
     let [old, new, other] = ["A", "B", "C"].map(|letter| format!("whsec_{}", letter.repeat(32)));
     let record = Record::new().with_timestamp_ms(1_500);
     let records = [
@@ -99,11 +98,12 @@ fn libraries_parse_and_verify_the_requests() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_PYTHON"]
 fn kills_of_forwarder_and_receiver_lose_nothing() {
     const KEYS: usize = 20;
     const KILLS: usize = 40;
     const PER_KILL: usize = 40;
-    let Some(python) = Python::find() else { return };
+    let python = Python::find();
     let (shell, values) = (Shell::new(), (KILLS + 1) * PER_KILL / KEYS);
     let all = (0..values * KEYS).map(|n| (format!("k{}", n % KEYS), (n / KEYS).to_string()));
     let all: Vec<_> = all.collect();
@@ -147,8 +147,9 @@ fn kills_of_forwarder_and_receiver_lose_nothing() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_PYTHON"]
 fn the_guides_receiver_applies_each_unordered_keyless_message_once() {
-    let Some(python) = Python::find() else { return };
+    let python = Python::find();
     let (shell, endpoint) = (Shell::new(), Endpoint::start(|_| status(200)));
     let orders: Vec<_> =
         (0..10).map(|n| json!({"order": n, "status": "new"}).to_string()).collect();
@@ -174,8 +175,9 @@ fn the_guides_receiver_applies_each_unordered_keyless_message_once() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_PYTHON"]
 fn the_guides_receiver_applies_a_mirrors_messages_and_ignores_a_redrive() {
-    let Some(python) = Python::find() else { return };
+    let python = Python::find();
     let (original, mirror) = (Shell::new(), Shell::new());
     let _receiver = python.start_guide(&original);
     let deliver = |shell: &Shell, statuses: &[&str]| {
@@ -197,8 +199,9 @@ fn the_guides_receiver_applies_a_mirrors_messages_and_ignores_a_redrive() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_PYTHON"]
 fn the_manuals_offset_recipe_applies_each_update_once() {
-    let Some(python) = Python::find() else { return };
+    let python = Python::find();
     let page = include_str!("../../../../../docs/guide/databases.md");
     let statements = page[page.find("CREATE TABLE balances").unwrap()..].split(';').take(2);
     // Account `a` is in two queues, and finishes out of order with `b`. Then everything is

@@ -94,16 +94,18 @@ fn kill_during_an_outage(client: &mut dyn TopicClient, source: &str, topic: &str
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn kafka_keeps_the_order_and_loses_nothing() {
-    let Some((servers, topic)) = broker("KEYLANE_KAFKA") else { return };
+    let (servers, topic) = broker("KEYLANE_KAFKA");
     let (source, dead) = (format!("--kafka {servers}"), format!("{topic}-dead"));
     drop(kafka_topic(&servers, &dead));
     kill_during_an_outage(&mut kafka_topic(&servers, &topic), &source, &topic, &dead);
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn rocketmq_keeps_the_order_and_loses_nothing() {
-    let Some((servers, topic)) = broker("KEYLANE_ROCKETMQ") else { return };
+    let (servers, topic) = broker("KEYLANE_ROCKETMQ");
     let (client, dead) = (Client::new([&servers]).unwrap(), format!("{topic}-dead"));
     client.create_topic(&topic, 2).unwrap();
     client.create_topic(&dead, 1).unwrap();

@@ -15,24 +15,24 @@ struct Topic {
 }
 
 impl Topic {
-    fn on_kafka() -> Option<Self> {
-        let (servers, name) = broker("KEYLANE_KAFKA")?;
+    fn on_kafka() -> Self {
+        let (servers, name) = broker("KEYLANE_KAFKA");
         let dead = format!("{name}-dead");
         drop(kafka_topic(&servers, &dead));
         let client = Box::new(kafka_topic(&servers, &name));
         let queues = vec![QueueId::new(&name, 0), QueueId::new(&name, 1)];
         let settings = [("kafka.servers", servers), ("dead_letter_topic", dead)];
-        Some(Self { name, client, queues, settings })
+        Self { name, client, queues, settings }
     }
 
-    fn on_rocketmq() -> Option<Self> {
-        let (servers, name) = broker("KEYLANE_ROCKETMQ")?;
+    fn on_rocketmq() -> Self {
+        let (servers, name) = broker("KEYLANE_ROCKETMQ");
         let client = Client::new([&servers]).unwrap();
         let queues = client.create_topic(&name, 2).unwrap().readable().to_vec();
         client.create_topic(&format!("%RETRY%{name}"), 1).unwrap();
         let settings =
             [("rocketmq.servers", servers), ("dead_letter_topic", format!("%DLQ%{name}"))];
-        Some(Self { name, client: Box::new(RocketMqTopics::new(client)), queues, settings })
+        Self { name, client: Box::new(RocketMqTopics::new(client)), queues, settings }
     }
 
     fn start(&self, more: &[(&str, &str)]) -> Member {
@@ -124,15 +124,17 @@ macro_rules! on_both_brokers {
     ($($name:ident),*) => {
         mod kafka {
             $(#[test]
+            #[ignore = "needs KEYLANE_KAFKA"]
             fn $name() {
-                let Some(topic) = super::Topic::on_kafka() else { return };
+                let topic = super::Topic::on_kafka();
                 super::$name(topic);
             })*
         }
         mod rocketmq {
             $(#[test]
+            #[ignore = "needs KEYLANE_ROCKETMQ"]
             fn $name() {
-                let Some(topic) = super::Topic::on_rocketmq() else { return };
+                let topic = super::Topic::on_rocketmq();
                 super::$name(topic);
             })*
         }

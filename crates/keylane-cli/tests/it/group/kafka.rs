@@ -24,11 +24,12 @@ struct Incidents {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn incidents_are_resolved_with_the_command_alone() {
     if member::is_this_process() {
         return member::serve();
     }
-    let Some((servers, topic)) = broker("KEYLANE_KAFKA") else { return };
+    let (servers, topic) = broker("KEYLANE_KAFKA");
     drop(kafka_topic(&servers, &format!("{topic}-dead")));
     let client = kafka_topic(&servers, &topic);
     let mut group = Incidents { shell: Shell::new(), servers, topic, client, members: Vec::new() };

@@ -24,82 +24,97 @@ fn play(variable: &str, queues: u32, scenario: fn(&mut Cluster)) {
     if member::is_this_process() {
         return member::serve();
     }
-    Cluster::create(variable, queues).iter_mut().for_each(scenario);
+    scenario(&mut Cluster::create(variable, queues));
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn kafka_controls_and_status_outlive_the_members() {
     play(KAFKA, 4, controls_and_status);
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn rocketmq_controls_and_status_outlive_the_members() {
     play(ROCKETMQ, 2, controls_and_status);
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn kafka_members_share_a_rate_limit() {
     play(KAFKA, 6, |group| shared_rate(group, "GROUP_RATE_LIMIT", 50));
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn kafka_members_share_a_tenants_rate_limit() {
     play(KAFKA, 6, |group| shared_rate(group, "GROUP_TENANT_RATE_LIMIT", 1));
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn rocketmq_members_share_a_rate_limit() {
     play(ROCKETMQ, 6, |group| shared_rate(group, "GROUP_RATE_LIMIT", 50));
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn kafka_repeats_nothing_beside_a_dead_tenant() {
     play(KAFKA, 1, dead_tenant);
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn rocketmq_repeats_nothing_beside_a_dead_tenant() {
     play(ROCKETMQ, 1, dead_tenant);
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn rocketmq_repeats_after_an_outsider_or_a_reset() {
     play(ROCKETMQ, 1, outsider_and_reset);
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn rocketmq_isolates_a_crash_without_a_directory() {
     play(ROCKETMQ, 1, fatal_message);
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn kafka_refuses_a_group_without_its_offsets_until_a_reset() {
     play(KAFKA, 1, expiry::run);
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn kafka_survives_chaos() {
     play(KAFKA, 4, chaos::run);
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn rocketmq_survives_chaos() {
     play(ROCKETMQ, 2, chaos::run);
 }
 
 #[cfg(feature = "forward")]
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn kafka_members_of_two_releases_form_one_group() {
     play(KAFKA, 2, mixed::run);
 }
 
 #[cfg(feature = "forward")]
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn rocketmq_members_of_two_releases_form_one_group() {
     play(ROCKETMQ, 2, mixed::run);
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn rocketmq_isolates_a_crash_behind_a_filter() {
     play(ROCKETMQ, 1, |group| {
         group.has_filter = true;
@@ -108,6 +123,7 @@ fn rocketmq_isolates_a_crash_behind_a_filter() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn rocketmq_repeats_nothing_behind_a_filter() {
     play(ROCKETMQ, 1, |group| {
         group.has_filter = true;

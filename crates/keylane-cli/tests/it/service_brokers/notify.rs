@@ -40,8 +40,8 @@ fn topics(group: &str) -> [String; 3] {
 }
 
 impl Broker {
-    pub(super) fn kafka() -> Option<Self> {
-        let (servers, group) = broker("KEYLANE_KAFKA")?;
+    pub(super) fn kafka() -> Self {
+        let (servers, group) = broker("KEYLANE_KAFKA");
         let producer = KafkaProducer::builder(&servers).build().unwrap();
         let mut client = KafkaTopics::new(&servers, &ClientProperties::default()).unwrap();
         for topic in topics(&group) {
@@ -50,15 +50,15 @@ impl Broker {
             until("the topic has leaders", || client.queues(&topic).ok());
         }
         let identity = ("KAFKA__PROPERTIES__GROUP_INSTANCE_ID", group.clone());
-        Some(Self {
+        Self {
             client: Box::new(client),
             group,
             settings: vec![("KAFKA__SERVERS", servers), identity],
-        })
+        }
     }
 
-    pub(super) fn rocketmq() -> Option<Self> {
-        let (servers, group) = broker("KEYLANE_ROCKETMQ")?;
+    pub(super) fn rocketmq() -> Self {
+        let (servers, group) = broker("KEYLANE_ROCKETMQ");
         let client = Client::new([&servers]).unwrap();
         for topic in topics(&group) {
             client.create_topic(&topic, 2).unwrap();
@@ -71,7 +71,7 @@ impl Broker {
             ("ROCKETMQ__CLIENT_ID", group.clone()),
             ("ROCKETMQ__TOPICS__BALANCE__KEY", "keys".to_owned()),
         ];
-        Some(Self { client: Box::new(RocketMqTopics::new(client)), group, settings })
+        Self { client: Box::new(RocketMqTopics::new(client)), group, settings }
     }
 
     /// Makes the group skip the messages of earlier runs.
@@ -220,7 +220,7 @@ fn terminate(process: &mut Process) {
     assert!(until("the exit", || process.try_wait().unwrap()).success());
 }
 
-pub(super) fn run(broker: fn() -> Option<Broker>) {
+pub(super) fn run(broker: fn() -> Broker) {
     if env::var_os("NOTIFY_GROUP").is_some() {
         thread::spawn(|| {
             wait_for_stop_request();
@@ -228,7 +228,7 @@ pub(super) fn run(broker: fn() -> Option<Broker>) {
         });
         return program::MAIN().unwrap();
     }
-    let Some(mut test) = broker().map(Scenario::new) else { return };
+    let mut test = Scenario::new(broker());
     let (mut process, admin) = test.start();
 
     // Half of the API is down for much longer than `give_up_after`, and one order is invalid.

@@ -46,11 +46,12 @@ fn take_over<T>(assignment: Assignment, silence: impl Fn(&mut Group) -> T) {
 }
 
 fn for_each(assignments: &[Assignment], test: impl Fn(Assignment) + Sync) {
-    let Some(_cluster) = cluster::share() else { return };
+    let _cluster = cluster::share();
     thread::scope(|scope| assignments.iter().for_each(|it| _ = scope.spawn(|| test(*it))));
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_CLUSTER"]
 fn a_member_that_is_cut_off_starts_no_call_after_its_successor() {
     for_each(&[Kip848, StaticKip848, Cooperative], |assignment| {
         take_over(assignment, |group| {
@@ -61,6 +62,7 @@ fn a_member_that_is_cut_off_starts_no_call_after_its_successor() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_CLUSTER"]
 fn a_member_whose_heartbeats_fail_starts_no_call_although_its_commits_are_stored() {
     for_each(&[Kip848], |assignment| {
         take_over(assignment, |group| {
@@ -72,6 +74,7 @@ fn a_member_whose_heartbeats_fail_starts_no_call_although_its_commits_are_stored
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_CLUSTER"]
 fn a_member_that_was_frozen_starts_no_call_after_its_successor() {
     for_each(&[Eager, StaticEager, Cooperative, Kip848], |assignment| {
         take_over(assignment, |group| {

@@ -7,8 +7,8 @@ use keylane_source::{FetchLimits, SeekTo, Source, SourceEvent};
 use rdkafka::producer::{BaseProducer, BaseRecord, Producer};
 
 use super::{Topic, live_producer, real_servers};
+use crate::is_deep;
 use crate::topics::{TIMEOUT, client_config};
-use crate::{cluster, is_deep};
 
 /// A reader that takes all messages that the source has.
 struct Reader {
@@ -51,10 +51,10 @@ impl Reader {
 
 /// A broker returns such a message only if no earlier partition of the request has data.
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_CLUSTER"]
 fn a_message_larger_than_a_response_overtakes_a_backlog_on_a_real_cluster() {
     const LARGE: usize = 900_000;
-    let cluster = cluster::reserve();
-    let Some(servers) = real_servers(cluster.is_some()) else { return };
+    let (_cluster, servers) = real_servers();
     let (topic, producer) = (Topic::create(&servers, 4), live_producer(&servers));
     // A response has 128 KiB.
     let source =
@@ -89,10 +89,10 @@ fn a_message_larger_than_a_response_overtakes_a_backlog_on_a_real_cluster() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_CLUSTER"]
 fn a_large_transaction_on_a_real_cluster_is_fetched_once() {
     const SIZE: usize = 4_000;
-    let cluster = cluster::reserve();
-    let Some(servers) = real_servers(cluster.is_some()) else { return };
+    let (_cluster, servers) = real_servers();
     let cases = [(8, 18_000_000), (32, 32_000_000), (64, 32_000_000)];
     for (partitions, bytes) in cases.into_iter().take(if is_deep() { 3 } else { 1 }) {
         let topic = Topic::create(&servers, partitions);

@@ -19,9 +19,9 @@ use rdkafka::consumer::{BaseConsumer, Consumer as _};
 
 use super::{Case, PLAIN, Plain, Topic, live_producer, real_servers};
 use crate::consumer::servers_of;
+use crate::is_deep;
 use crate::topics::{TIMEOUT, client_config, unique_name};
 use crate::wire::Kafka;
-use crate::{cluster, is_deep};
 
 const PARTITIONS: u32 = 256;
 const BUSY: u32 = 100;
@@ -146,10 +146,13 @@ impl WideTopic {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_CLUSTER"]
 fn a_lagging_partition_on_a_real_cluster_needs_the_round_trips_of_a_plain_loop() {
     const MESSAGES: u32 = 20_000;
-    let cluster = cluster::reserve();
-    let Some(servers) = real_servers(cluster.is_some()).filter(|_| is_deep()) else { return };
+    let (_cluster, servers) = real_servers();
+    if !is_deep() {
+        return keylane_harness::skipped!("KEYLANE_DEEP is not 1");
+    }
     let wide = WideTopic::create(servers);
     // A larger batch would arrive whole, whatever the fetch size.
     let producer = KafkaProducer::builder(&wide.servers).set("batch.size", "16384");
@@ -179,9 +182,12 @@ fn a_lagging_partition_on_a_real_cluster_needs_the_round_trips_of_a_plain_loop()
 
 /// A broker returns a message above the partition's fetch size only if no earlier partition has data.
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_CLUSTER"]
 fn a_large_live_message_on_a_real_cluster_needs_the_round_trips_of_a_plain_loop() {
-    let cluster = cluster::reserve();
-    let Some(servers) = real_servers(cluster.is_some()).filter(|_| is_deep()) else { return };
+    let (_cluster, servers) = real_servers();
+    if !is_deep() {
+        return keylane_harness::skipped!("KEYLANE_DEEP is not 1");
+    }
     let (wide, large) = (&WideTopic::create(servers), vec![7; 300_000]);
     let (producer, mut sent) = (live_producer(&wide.servers), 0);
     let send_large = || producer.send(wide.record(BUSY, &large)).unwrap();

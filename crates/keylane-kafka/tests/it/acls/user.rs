@@ -58,14 +58,9 @@ fn claim_name() -> String {
 }
 
 impl User {
-    pub(super) fn new() -> Option<Self> {
-        let Ok(servers) = std::env::var("KEYLANE_KAFKA_RESTRICTED") else {
-            keylane_harness::skipped!(
-                "needs KEYLANE_KAFKA_RESTRICTED, where users with ACLs log in"
-            );
-            return None;
-        };
-        let broker = Broker::with_topic("acls", 2, &[])?;
+    pub(super) fn new() -> Self {
+        let servers = keylane_harness::required("KEYLANE_KAFKA_RESTRICTED");
+        let broker = Broker::with_topic("acls", 2, &[]);
         let name = claim_name();
         let properties = format!(
             "bootstrap.servers={servers}\nsecurity.protocol=sasl_plaintext\nsasl.mechanism=PLAIN\n\
@@ -84,7 +79,7 @@ impl User {
         let filter = [&ONE[..], &[1, 0xff, 0xff, 1], &string(&user.principal), &[0xff, 0xff, 1, 1]];
         user.request(DELETE_ACLS, &filter.concat());
         user.broker.create(&user.sink, 1, &[]);
-        Some(user)
+        user
     }
 
     /// Returns once the broker applies the ACL.

@@ -38,8 +38,9 @@ fn until_eq<T: PartialEq + std::fmt::Debug>(what: &str, expected: T, look: impl 
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_backfill_waits_for_the_partitions_of_a_killed_member() {
-    let Some(broker) = Broker::with_topic("killed", 1, &[]) else { return };
+    let broker = Broker::with_topic("killed", 1, &[]);
     let free = format!("{}-free", broker.topic);
     broker.create(&free, 1, &[]);
     broker.fill(0, 0..1_000);
@@ -52,8 +53,9 @@ fn a_backfill_waits_for_the_partitions_of_a_killed_member() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_backfill_reads_past_another_writers_open_transaction() {
-    let Some(broker) = Broker::with_topic("open", 1, &[]) else { return };
+    let broker = Broker::with_topic("open", 1, &[]);
     broker.fill(0, 0..100);
     let writer = broker.transactional();
     writer.begin_transaction().unwrap();
@@ -77,8 +79,9 @@ fn a_backfill_reads_past_another_writers_open_transaction() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_backfill_of_nothing_is_an_error_that_names_the_subscription() {
-    let Some(broker) = Broker::with_topic("nothing", 1, &[]) else { return };
+    let broker = Broker::with_topic("nothing", 1, &[]);
     let subscriptions = [(KIP_848, "^no-such-.*"), (CLASSIC, "^no-such-.*"), (CLASSIC, "no-such")];
     for (protocol, name) in subscriptions {
         let source = member(&broker, protocol).subscribe([name]);
@@ -90,8 +93,9 @@ fn a_backfill_of_nothing_is_an_error_that_names_the_subscription() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn lag_follows_what_is_produced_under_backpressure_and_in_a_pause() {
-    let Some(broker) = Broker::with_topic("lag", 1, &[]) else { return };
+    let broker = Broker::with_topic("lag", 1, &[]);
     broker.fill(0, 0..1_000);
     let allowed = Arc::new(AtomicU64::new(0));
     let limit = Arc::clone(&allowed);
@@ -123,9 +127,10 @@ fn lag_follows_what_is_produced_under_backpressure_and_in_a_pause() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_topic_that_is_created_under_a_pattern_starts_at_its_first_message() {
     for protocol in [CLASSIC, KIP_848] {
-        let Some(broker) = Broker::with_topic("created", 1, &[]) else { return };
+        let broker = Broker::with_topic("created", 1, &[]);
         broker.fill(0, 0..7);
         let source = member(&broker, protocol).subscribe_pattern(format!("^{}.*", broker.topic));
         let source = source.set("topic.metadata.refresh.interval.ms", "3000");
@@ -152,10 +157,11 @@ fn a_topic_that_is_created_under_a_pattern_starts_at_its_first_message() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn auto_offset_reset_in_a_properties_file_is_the_default_start() {
     let file = ClientProperties::parse("auto.offset.reset=latest").unwrap();
     for (start, expected) in [(None, 0), (Some(StartFrom::Earliest), 10)] {
-        let Some(broker) = Broker::with_topic("reset", 1, &[]) else { return };
+        let broker = Broker::with_topic("reset", 1, &[]);
         broker.fill(0, 0..10);
         let builder = builder(broker.source().properties(&file)).stop_at_end(true);
         let consumer = done(start.into_iter().fold(builder, ConsumerBuilder::start_from));
@@ -178,10 +184,11 @@ fn until_watermarks(consumer: &Consumer, sum: u64) {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn latest_is_the_first_members_start_whatever_the_producers_clocks() {
     let now_ms = i64::try_from(std::time::UNIX_EPOCH.elapsed().unwrap().as_millis()).unwrap();
     for protocol in [CLASSIC, KIP_848] {
-        let Some(broker) = Broker::with_topic("latest", 2, &[]) else { return };
+        let broker = Broker::with_topic("latest", 2, &[]);
         let source = || member(&broker, protocol).subscribe([&broker.topic]);
         send_at(&broker, &broker.topic, 0, now_ms + 600_000);
         // The first member never joins, so the second one gets both partitions.
@@ -210,6 +217,7 @@ fn latest_is_the_first_members_start_whatever_the_producers_clocks() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn latest_is_the_time_of_the_start_if_the_ends_are_not_found_in_time() {
     struct Impatient;
     impl Tap for Impatient {
@@ -219,7 +227,7 @@ fn latest_is_the_time_of_the_start_if_the_ends_are_not_found_in_time() {
             source.prepare(&preparation);
         }
     }
-    let Some(broker) = Broker::with_topic("latest-by-time", 1, &[]) else { return };
+    let broker = Broker::with_topic("latest-by-time", 1, &[]);
     broker.fill(0, 0..10);
     let source = Impatient.on(broker.source().build().unwrap());
     let consumer = done(Consumer::builder(source).start_from(StartFrom::Latest));

@@ -9,8 +9,9 @@ use super::{Stage, is_deep};
 mod processes;
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_group_of_three_dead_letters_a_fatal_message_after_five_crashes() {
-    let Some(stage) = Stage::new("crashes", 6, &[]) else { return };
+    let stage = Stage::new("crashes", 6, &[]);
     let (servers, topic) = (&stage.broker.servers, &stage.broker.topic);
     let (messages, work) = if is_deep() { (20_000, 10) } else { (3_000, 0) };
     let spec = format!("servers={servers};topic={topic};attempts=3;work_ms={work}");

@@ -11,7 +11,7 @@ const ENTITIES: u8 = 10;
 /// Sends each entity with the key `old` and then with the key `new`, and last another entity. The
 /// old keys fail until that entity has passed them.
 fn entities_keep_their_order(old: fn(u8) -> Vec<u8>, new: fn(u8) -> Vec<u8>) {
-    let Some(stage) = Stage::new("encodings", 1, &[]) else { return };
+    let stage = Stage::new("encodings", 1, &[]);
     let other = [ENTITIES + 1, 1];
     let sent = stage.broker.producer().send_all(|bulk| {
         let steps = [0, 1].into_iter().flat_map(|step| (1..=ENTITIES).map(move |id| [id, step]));
@@ -45,11 +45,13 @@ fn entities_keep_their_order(old: fn(u8) -> Vec<u8>, new: fn(u8) -> Vec<u8>) {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_new_schema_id_keeps_the_order() {
     entities_keep_their_order(|id| vec![0, 0, 0, 0, 1, id], |id| vec![0, 0, 0, 0, 2, id]);
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn other_json_spacing_keeps_the_order() {
     entities_keep_their_order(
         |id| format!(r#"{{"shop":"a","id":{id}}}"#).into(),
@@ -58,6 +60,7 @@ fn other_json_spacing_keeps_the_order() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_wider_key_column_keeps_the_order() {
     fn envelope(column: &str, id: u8) -> Vec<u8> {
         let field = format!(r#"{{"type":"{column}","optional":false,"field":"id"}}"#);

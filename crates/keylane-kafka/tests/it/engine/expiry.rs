@@ -10,13 +10,11 @@ use rdkafka::{Offset, TopicPartitionList};
 use super::{ANSWER, Filler, Stage, start, until};
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_EXPIRY"]
 fn the_commit_of_a_quiet_partition_does_not_expire() {
-    if std::env::var_os("KEYLANE_KAFKA_EXPIRY").is_none() {
-        keylane_harness::skipped!("needs a broker that forgets commits, and KEYLANE_KAFKA_EXPIRY");
-        return;
-    }
+    keylane_harness::required("KEYLANE_KAFKA_EXPIRY");
     // The group has committed partition 1 as well, once, and nothing reads it: that commit expires.
-    let Some(stage) = Stage::new("quiet", 2, &[]) else { return };
+    let stage = Stage::new("quiet", 2, &[]);
     let mut filler = Filler::new(&stage, 1, 10);
     (0..100).for_each(|_| filler.send());
     filler.flush();

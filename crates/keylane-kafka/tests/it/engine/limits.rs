@@ -42,8 +42,9 @@ fn rebalance_during_call(stage: &Stage, source: KafkaSourceBuilder, call: Durati
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_rebalance_waits_for_calls_as_long_as_the_revoke_timeout() {
-    let Some(stage) = Stage::new("long-call", 1, &[]) else { return };
+    let stage = Stage::new("long-call", 1, &[]);
     let events = rebalance_during_call(&stage, stage.broker.source(), Duration::from_secs(12));
     let committed = |event: &Event| match event {
         Event::Revoked { committed: Some(at), .. } => at.get() == 1,
@@ -53,8 +54,9 @@ fn a_rebalance_waits_for_calls_as_long_as_the_revoke_timeout() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_call_that_outlasts_the_revoke_bound_is_reported() {
-    let Some(stage) = Stage::new("short-bound", 1, &[]) else { return };
+    let stage = Stage::new("short-bound", 1, &[]);
     let source = stage.broker.source().revoke_bound(Duration::from_secs(4));
     let events = rebalance_during_call(&stage, source, Duration::from_secs(7));
     assert!(events.iter().any(|event| matches!(event, Event::RevokeTimedOut { .. })), "{events:?}");
@@ -62,26 +64,23 @@ fn a_call_that_outlasts_the_revoke_bound_is_reported() {
     assert!(names("revoke_bound") && !names("revoke_timeout"), "{events:?}");
 }
 
-/// Sets a quota for a client id. Returns `None` if the test must be skipped.
-pub(super) fn set_quota(servers: &str, client: &str, name: &str, value: &str) -> Option<()> {
-    let Some(jars) = std::env::var_os("KEYLANE_KAFKA_JARS") else {
-        keylane_harness::skipped!("needs Kafka's own client, KEYLANE_KAFKA_JARS=folder/*");
-        return None;
-    };
+/// Sets a quota for a client id.
+pub(super) fn set_quota(servers: &str, client: &str, name: &str, value: &str) {
+    let jars = keylane_harness::required("KEYLANE_KAFKA_JARS");
     let program = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/engine/Quota.java");
     let mut java = Command::new("java");
     java.args(["-XX:TieredStopAtLevel=1", "-cp"]).arg(jars).arg(program);
     let set = java.args([servers, client, name, value]).output().unwrap();
     assert!(set.status.success(), "{}", String::from_utf8_lossy(&set.stderr));
-    Some(())
 }
 
 /// The broker never sends a batch that exceeds ten seconds of the quota.
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_stall_under_a_fetch_quota_names_the_quota() {
-    let Some(broker) = Broker::with_topic("fetch-quota", 1, &[]) else { return };
+    let broker = Broker::with_topic("fetch-quota", 1, &[]);
     let (servers, topic) = (&broker.servers, &broker.topic);
-    let Some(()) = set_quota(servers, topic, "consumer_byte_rate", "12000") else { return };
+    set_quota(servers, topic, "consumer_byte_rate", "12000");
     let record = Record::to(topic).payload(&[0; 150_000]);
     broker.producer().send(record).unwrap();
     let source = KafkaSource::builder(servers, topic).assign([(topic, 0)]).set("client.id", topic);
@@ -91,13 +90,12 @@ fn a_stall_under_a_fetch_quota_names_the_quota() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn outputs_are_stored_under_a_producer_quota() {
-    let Some(stage) = Stage::new("quota", 1, &[]) else { return };
-    let Some(outputs) = Broker::with_topic("quota-outputs", 1, &[]) else { return };
+    let stage = Stage::new("quota", 1, &[]);
+    let outputs = Broker::with_topic("quota-outputs", 1, &[]);
     let (broker, topic) = (&stage.broker, outputs.topic.clone());
-    let Some(()) = set_quota(&broker.servers, &topic, "producer_byte_rate", "2097152") else {
-        return;
-    };
+    set_quota(&broker.servers, &topic, "producer_byte_rate", "2097152");
     broker.fill(0, 0..6_000);
     let producer = KafkaProducer::builder(&broker.servers).set("client.id", &topic);
     let source = KafkaSource::builder(&broker.servers, &broker.topic).assign([(&broker.topic, 0)]);
@@ -121,10 +119,11 @@ fn outputs_are_stored_under_a_producer_quota() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_large_message_is_dead_lettered_whole_or_blocks_its_key() {
     let roomy = [("max.message.bytes", "2000000")];
-    let Some(stage) = Stage::new("compressed", 1, &roomy) else { return };
-    let Some(dead) = Broker::with_topic("compressed-dead", 1, &[]) else { return };
+    let stage = Stage::new("compressed", 1, &roomy);
+    let dead = Broker::with_topic("compressed-dead", 1, &[]);
     let gzip = KafkaProducer::builder(&dead.servers).set("compression.type", "gzip");
     let gzip = gzip.build().unwrap();
     let document = vec![7; 1_500_000];

@@ -23,12 +23,14 @@ macro_rules! with_each_guarantee {
     ($($test:ident),* $(,)?) => {
         mod at_least_once {
             $(#[test]
+            #[ignore = "needs KEYLANE_KAFKA"]
             fn $test() {
                 super::$test(crate::engine::outputs::Guarantee::AtLeastOnce);
             })*
         }
         mod exactly_once {
             $(#[test]
+            #[ignore = "needs KEYLANE_KAFKA"]
             fn $test() {
                 super::$test(crate::engine::outputs::Guarantee::ExactlyOnce);
             })*
@@ -78,19 +80,15 @@ pub(super) struct Flow {
 }
 
 impl Flow {
-    pub(super) fn new(test: &str, guarantee: Guarantee) -> Option<Self> {
+    pub(super) fn new(test: &str, guarantee: Guarantee) -> Self {
         Self::with_output_settings(test, guarantee, &[])
     }
 
-    fn with_output_settings(
-        test: &str,
-        guarantee: Guarantee,
-        settings: &[(&str, &str)],
-    ) -> Option<Self> {
+    fn with_output_settings(test: &str, guarantee: Guarantee, settings: &[(&str, &str)]) -> Self {
         let partitions = i32::try_from(PARTITIONS).unwrap();
-        let stage = Stage::new(test, partitions, &[])?;
-        let outputs = Broker::with_topic(&format!("{test}-outputs"), partitions, settings)?;
-        Some(Self { guarantee, stage, outputs })
+        let stage = Stage::new(test, partitions, &[]);
+        let outputs = Broker::with_topic(&format!("{test}-outputs"), partitions, settings);
+        Self { guarantee, stage, outputs }
     }
 
     /// A source whose session outlasts the pauses of a loaded machine.
@@ -222,7 +220,7 @@ with_each_guarantee!(
 );
 
 fn outputs_are_stored_while_members_are_killed(guarantee: Guarantee) {
-    let Some(flow) = Flow::new("killed-members", guarantee) else { return };
+    let flow = Flow::new("killed-members", guarantee);
     let folder = tempfile::tempdir().unwrap();
     let (servers, topic) = (&flow.stage.broker.servers, &flow.stage.broker.topic);
     let spec = format!("{servers};{topic};{};{guarantee:?}", flow.outputs.topic);
@@ -262,7 +260,7 @@ fn a_member() {
 
 /// No successor shares a killed member's transactional id, so an open transaction has to time out.
 fn outputs_are_stored_while_subscribers_are_killed(guarantee: Guarantee) {
-    let Some(flow) = Flow::new("killed-subscribers", guarantee) else { return };
+    let flow = Flow::new("killed-subscribers", guarantee);
     let folder = tempfile::tempdir().unwrap();
     let broker = &flow.stage.broker;
     let spec = format!("{};{};{};{guarantee:?}", broker.servers, broker.topic, flow.outputs.topic);
@@ -302,7 +300,7 @@ fn a_subscriber() {
 }
 
 fn outputs_are_stored_while_a_group_is_rebalanced(guarantee: Guarantee) {
-    let Some(flow) = Flow::new("rebalanced", guarantee) else { return };
+    let flow = Flow::new("rebalanced", guarantee);
     let join = || pass_on(guarantee.select(flow.stage.broker.source()), &flow.outputs.topic);
     let mut filler = Filler::new(&flow.stage, PARTITIONS, KEYS);
     let members = under_load(&mut filler, || {
@@ -320,8 +318,9 @@ fn outputs_are_stored_while_a_group_is_rebalanced(guarantee: Guarantee) {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn each_output_is_stored_once_while_the_producer_is_fenced() {
-    let Some(flow) = Flow::new("fenced", Guarantee::ExactlyOnce) else { return };
+    let flow = Flow::new("fenced", Guarantee::ExactlyOnce);
     flow.disturbed(kills(3), |servers, id| {
         let mut config = ClientConfig::new();
         config.set("bootstrap.servers", servers).set("transactional.id", id);
@@ -332,7 +331,7 @@ fn each_output_is_stored_once_while_the_producer_is_fenced() {
 
 fn an_output_that_is_too_large_fails_its_message_alone(guarantee: Guarantee) {
     let is_too_large = |n: &u64| n % 4 == 1;
-    let Some(flow) = Flow::new("too-large", guarantee) else { return };
+    let flow = Flow::new("too-large", guarantee);
     let outputs = flow.outputs.topic.clone();
     let source = flow.patient_source();
     let listener = listen::each(move |message: &Message, _| {

@@ -17,16 +17,19 @@ use crate::fetch::COOPERATIVE;
 const TAKES_PART: usize = 150;
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn members_come_and_go_and_are_killed_with_the_eager_protocol() {
     come_and_go(&[("partition.assignment.strategy", "range"), SESSION]);
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn members_come_and_go_and_are_killed_with_the_cooperative_protocol() {
     come_and_go(&[COOPERATIVE, SESSION]);
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn members_come_and_go_and_are_killed_with_the_new_protocol() {
     come_and_go(&[("group.protocol", "consumer")]);
 }
@@ -34,7 +37,7 @@ fn members_come_and_go_and_are_killed_with_the_new_protocol() {
 const SESSION: (&str, &str) = ("session.timeout.ms", "3000");
 
 fn come_and_go(settings: &[(&str, &str)]) {
-    let Some(stage) = Stage::new("processes", 6, &[]) else { return };
+    let stage = Stage::new("processes", 6, &[]);
     let folder = tempfile::tempdir().unwrap();
     let journal = folder.path().join("journal");
     let mut group = Group::new(&stage, &journal, settings);

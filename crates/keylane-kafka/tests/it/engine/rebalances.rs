@@ -12,9 +12,10 @@ use crate::member::Member;
 use crate::observed::{Shared, events, wait_for};
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn eager_rebalances_do_not_postpone_a_dead_letter() {
     const GIVE_UP: Duration = Duration::from_secs(6);
-    let Some(stage) = Stage::new("failure-age", 1, &[]) else { return };
+    let stage = Stage::new("failure-age", 1, &[]);
     let dead = format!("{}-dead", stage.broker.topic);
     stage.broker.create(&dead, 1, &[]);
     // The range assignor gives the only partition to the first member id.
@@ -48,18 +49,20 @@ fn eager_rebalances_do_not_postpone_a_dead_letter() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_wait_for_a_killed_member_repeats_nothing_in_partitions_that_stay() {
     wait_for_killed_member(1);
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_wait_for_a_killed_member_repeats_nothing_in_a_partition_that_moves() {
     wait_for_killed_member(2);
 }
 
 /// New members start a rebalance that outlasts the survivor's lease, and blocks its commits.
 fn wait_for_killed_member(joiners: usize) {
-    let Some(stage) = Stage::new("long-join", 6, &[]) else { return };
+    let stage = Stage::new("long-join", 6, &[]);
     let source = stage.broker.source().set(COOPERATIVE.0, COOPERATIVE.1);
     // With the default session, the engine's commits also time out during the wait.
     let (session, killed_session) = if is_deep() { ("45000", "52000") } else { ("6000", "12000") };

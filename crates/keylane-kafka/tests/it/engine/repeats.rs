@@ -16,8 +16,8 @@ const KEYS: u64 = 10;
 
 /// A group that has handled the messages of nine keys. Its member was stopped in a call for the first
 /// message of the key "3".
-fn interrupted(test: &str) -> Option<Stage> {
-    let stage = Stage::new(test, 1, &[])?;
+fn interrupted(test: &str) -> Stage {
+    let stage = Stage::new(test, 1, &[]);
     let producer = stage.broker.producer();
     let sent = producer.send_all(|bulk| {
         for n in 0..MESSAGES {
@@ -46,7 +46,7 @@ fn interrupted(test: &str) -> Option<Stage> {
     assert!(stopped.is_err(), "a call was running: {stopped:?}");
     drop(ends);
     assert_eq!(stage.progress(1), [(Some(3), 100)]);
-    Some(stage)
+    stage
 }
 
 /// Runs the group's next member to the end, and returns the offsets that it handles.
@@ -66,18 +66,17 @@ fn handled_next(stage: &Stage) -> Vec<u64> {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_restart_repeats_what_was_not_finished() {
-    let Some(stage) = interrupted("repeats") else { return };
+    let stage = interrupted("repeats");
     assert_eq!(handled_next(&stage), (3..100).step_by(10).collect::<Vec<_>>());
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_java_member_in_between_loses_nothing() {
-    let Some(stage) = interrupted("java-between") else { return };
-    let Some(jars) = std::env::var_os("KEYLANE_KAFKA_JARS") else {
-        keylane_harness::skipped!("needs Kafka's own client, KEYLANE_KAFKA_JARS=folder/*");
-        return;
-    };
+    let stage = interrupted("java-between");
+    let jars = keylane_harness::required("KEYLANE_KAFKA_JARS");
     let program = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/engine/Reads.java");
     let (servers, topic) = (&stage.broker.servers, &stage.broker.topic);
     let mut java = Command::new("java");

@@ -15,8 +15,9 @@ use crate::observed::{events, wait_for};
 use crate::real_broker::{Broker, block_on};
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_recreated_topic_is_reset_before_any_of_its_messages_is_delivered() {
-    let Some(broker) = Broker::with_topic("recreated", 1, &[]) else { return };
+    let broker = Broker::with_topic("recreated", 1, &[]);
     broker.fill(0, 0..500);
     // librdkafka stops fetching while one message waits, as if the process were frozen.
     let source = KafkaSource::builder(&broker.servers, &broker.topic);
@@ -40,9 +41,10 @@ fn a_recreated_topic_is_reset_before_any_of_its_messages_is_delivered() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn records_deleted_ahead_lose_no_fetched_message_and_no_output() {
-    let Some(stage) = Stage::new("deleted", 1, &[]) else { return };
-    let Some(outputs) = Broker::with_topic("deleted-outputs", 1, &[]) else { return };
+    let stage = Stage::new("deleted", 1, &[]);
+    let outputs = Broker::with_topic("deleted-outputs", 1, &[]);
     let broker = &stage.broker;
     let producer = KafkaProducer::builder(&broker.servers).set("batch.num.messages", "50");
     let producer = producer.build().unwrap();

@@ -7,9 +7,10 @@ use super::{Filler, Stage, start, under_load, until, until_assigned};
 use crate::real_broker::restart;
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_RESTART"]
 fn a_broker_that_is_killed_under_load_loses_nothing() {
-    let Some(restart) = restart() else { return };
-    let Some(stage) = Stage::new("killed", 4, &[]) else { return };
+    let restart = restart();
+    let stage = Stage::new("killed", 4, &[]);
     let source = || stage.broker.source().set("session.timeout.ms", "10000");
     let members: Vec<_> = (0..2)
         .map(|nth| {
@@ -41,7 +42,7 @@ fn a_broker_that_is_killed_under_load_loses_nothing() {
 with_each_guarantee!(outputs_are_stored_while_the_broker_is_killed);
 
 fn outputs_are_stored_while_the_broker_is_killed(guarantee: Guarantee) {
-    let Some(restart) = restart() else { return };
-    let Some(flow) = Flow::new("killed-broker", guarantee) else { return };
+    let restart = restart();
+    let flow = Flow::new("killed-broker", guarantee);
     flow.disturbed(kills(1), |_, _| restart());
 }

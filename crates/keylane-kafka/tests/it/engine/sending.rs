@@ -53,13 +53,10 @@ struct Copying {
 }
 
 impl Copying {
-    fn new() -> Option<Self> {
-        let stage = Stage::new("sending", 1, &[])?;
-        let outputs = Broker::with_topic("sent", 1, &[])?;
-        let Ok(address) = outputs.servers.parse() else {
-            keylane_harness::skipped!("needs a single broker, KEYLANE_KAFKA=ip:port");
-            return None;
-        };
+    fn new() -> Self {
+        let stage = Stage::new("sending", 1, &[]);
+        let outputs = Broker::with_topic("sent", 1, &[]);
+        let address = outputs.servers.parse().expect("KEYLANE_KAFKA is one broker's ip:port");
         let sent = stage.broker.producer().send_all(|bulk| {
             for step in 0..STEPS {
                 for key in 0..KEYS {
@@ -69,7 +66,7 @@ impl Copying {
             Ok(())
         });
         sent.unwrap();
-        Some(Self { stage, outputs, proxy: Arc::new(Proxy::start(&[address], Requests).unwrap()) })
+        Self { stage, outputs, proxy: Arc::new(Proxy::start(&[address], Requests).unwrap()) }
     }
 
     fn proxied_producer(&self) -> KafkaProducerBuilder {
@@ -111,8 +108,9 @@ fn each_step_once() -> BTreeMap<u8, Vec<u8>> {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_listener_that_sends_commits_nothing_during_an_outage() {
-    let Some(copying) = Copying::new() else { return };
+    let copying = Copying::new();
     copying.proxy.inject(Target::Cluster, Fault::Drop);
     let producer = copying.proxied_producer().set("message.timeout.ms", "1000").build().unwrap();
     let consumer = copying.start(producer.clone());
@@ -131,8 +129,9 @@ fn a_listener_that_sends_commits_nothing_during_an_outage() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_brief_outage_fails_no_send() {
-    let Some(copying) = Copying::new() else { return };
+    let copying = Copying::new();
     let producer = copying.proxied_producer().build().unwrap();
     copying.stored(&producer);
     copying.proxy.inject(Target::Cluster, Fault::Disconnect);
@@ -148,8 +147,9 @@ fn a_brief_outage_fails_no_send() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_member_that_was_cut_off_stores_nothing_after_its_successor() {
-    let Some(copying) = Copying::new() else { return };
+    let copying = Copying::new();
     let topic = &copying.stage.broker.topic;
     let proxy = Arc::clone(&copying.proxy);
     let source = KafkaSource::builder(proxy.addresses()[0].to_string(), topic).subscribe([topic]);
@@ -183,8 +183,9 @@ fn a_member_that_was_cut_off_stores_nothing_after_its_successor() {
 
 /// The member's outputs for step 1 wait in its producer, with a timeout that would outlast the cut.
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_member_that_was_cut_off_stores_no_output_after_its_successor_at_least_once() {
-    let Some(copying) = Copying::new() else { return };
+    let copying = Copying::new();
     let topic = &copying.stage.broker.topic;
     let source = KafkaSource::builder(copying.proxy.addresses()[0].to_string(), topic);
     let source = source.subscribe([topic]).set("session.timeout.ms", "3000");
@@ -223,8 +224,9 @@ fn a_member_that_was_cut_off_stores_no_output_after_its_successor_at_least_once(
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_program_that_sends_and_exits_loses_nothing() {
-    let Some(stage) = Stage::new("exit", 1, &[]) else { return };
+    let stage = Stage::new("exit", 1, &[]);
     let record = Record::to(&stage.broker.topic).payload(b"x");
     // Dropping a producer waits for 100 ms, which would hide a send that does not wait.
     let producer = || KafkaProducer::builder(&stage.broker.servers).set("linger.ms", "500").build();
@@ -238,9 +240,10 @@ fn a_program_that_sends_and_exits_loses_nothing() {
 
 /// A quota lets ten seconds' worth pass at once. The rest takes longer than a message's timeout.
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_bulk_that_outlasts_the_message_timeout_is_stored() {
     if !is_deep() {
-        return;
+        return keylane_harness::skipped!("KEYLANE_DEEP is not 1");
     }
     std::thread::scope(|scope| {
         for (partitions, kilobytes_per_second) in [(1, 200), (32, 200), (32, 2_000)] {
@@ -250,10 +253,10 @@ fn a_bulk_that_outlasts_the_message_timeout_is_stored() {
 }
 
 fn fill_under_quota(partitions: u16, kilobytes_per_second: i64) {
-    let Some(stage) = Stage::new("throttled", partitions.into(), &[]) else { return };
+    let stage = Stage::new("throttled", partitions.into(), &[]);
     let Broker { servers, topic, .. } = &stage.broker;
     let rate = (kilobytes_per_second * 1_000).to_string();
-    let Some(()) = set_quota(servers, topic, "producer_byte_rate", &rate) else { return };
+    set_quota(servers, topic, "producer_byte_rate", &rate);
     let messages = 50 * kilobytes_per_second;
     let producer = KafkaProducer::builder(servers).set("client.id", topic).build().unwrap();
     let sent = producer.send_all(|bulk| {

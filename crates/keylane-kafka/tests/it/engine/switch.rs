@@ -34,7 +34,7 @@ impl Group {
 
 /// Lets `switch` replace two eager members under load, and requires that no message is lost.
 fn with_eager_group(switch: impl FnOnce(&Group, [Consumer; 2]) -> Vec<Consumer>) {
-    let Some(stage) = Stage::new("switch", PARTITIONS.cast_signed(), &[]) else { return };
+    let stage = Stage::new("switch", PARTITIONS.cast_signed(), &[]);
     let mut filler = Filler::new(&stage, PARTITIONS, 50);
     filler.interval = Duration::from_millis(10);
     let group = Group { stage, handled: Shared::default() };
@@ -50,6 +50,7 @@ fn with_eager_group(switch: impl FnOnce(&Group, [Consumer; 2]) -> Vec<Consumer>)
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_cooperative_member_joins_only_after_all_eager_ones_have_stopped() {
     with_eager_group(|group, eager| {
         let member = group.start(group.classic().set(COOPERATIVE.0, COOPERATIVE.1));
@@ -61,6 +62,7 @@ fn a_cooperative_member_joins_only_after_all_eager_ones_have_stopped() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn kip_848_members_replace_eager_ones_one_at_a_time() {
     with_eager_group(|group, eager| {
         let Broker { servers, topic, .. } = &group.stage.broker;

@@ -47,9 +47,10 @@ impl Stage {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_successor_ignores_a_commit_that_belongs_to_a_deleted_topic() {
     for has_outputs in [false, true] {
-        let Some(stage) = Stage::new("stale-commit", 1, &[]) else { return };
+        let stage = Stage::new("stale-commit", 1, &[]);
         let mut source = stage.assigned();
         if has_outputs {
             let producer = KafkaProducer::builder(&stage.broker.servers);
@@ -66,8 +67,9 @@ fn a_successor_ignores_a_commit_that_belongs_to_a_deleted_topic() {
 
 /// `mirror.rs` copies a commit between two mock clusters.
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_commit_from_another_cluster_is_valid() {
-    let Some(stage) = Stage::new("copied-commit", 1, &[]) else { return };
+    let stage = Stage::new("copied-commit", 1, &[]);
     stage.recreate_with_commit(";topic-id=.AAAAAAAAAAAAAAAAAAAAA");
     assert_eq!(stage.consume(stage.assigned()), 500);
     // The group's own commits have replaced the foreign id.
@@ -77,8 +79,9 @@ fn a_commit_from_another_cluster_is_valid() {
 
 /// A member of 0.1 with `commit_topic_ids` replays a partition whose id has another form.
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_group_with_plain_ids_keeps_that_form() {
-    let Some(stage) = Stage::new("plain-id", 1, &[]) else { return };
+    let stage = Stage::new("plain-id", 1, &[]);
     stage.recreate_with_commit(";topic-id=q1Sh+9/ISia_zwGINzRvyQ");
     assert_eq!(stage.consume(stage.assigned()), 1_000);
     stage.broker.fill(0, 0..7);

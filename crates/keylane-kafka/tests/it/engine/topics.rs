@@ -22,8 +22,9 @@ use crate::real_broker::block_on;
 const MILLISECOND: Duration = Duration::from_millis(1);
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn partitions_added_under_load_are_read_too() {
-    let Some(stage) = Stage::new("grows", 2, &[]) else { return };
+    let stage = Stage::new("grows", 2, &[]);
     let source = || {
         let often = ("topic.metadata.refresh.interval.ms", "300");
         stage.broker.source().set(COOPERATIVE.0, COOPERATIVE.1).set(often.0, often.1)
@@ -49,8 +50,9 @@ fn partitions_added_under_load_are_read_too() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn offsets_that_an_operator_resets_are_where_the_group_goes_on() {
-    let Some(mut stage) = Stage::new("operator", 2, &[]) else { return };
+    let mut stage = Stage::new("operator", 2, &[]);
     let mut filler = Filler::new(&stage, 2, 50);
     (0..2_000).for_each(|_| filler.send());
     filler.flush();
@@ -79,9 +81,10 @@ fn offsets_that_an_operator_resets_are_where_the_group_goes_on() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn aborted_transactions_are_never_delivered_and_never_hold_a_commit() {
     const PARTITIONS: u32 = 3;
-    let Some(stage) = Stage::new("aborts", 3, &[]) else { return };
+    let stage = Stage::new("aborts", 3, &[]);
     let consumer = start(stage.broker.source(), &stage.recorder, MILLISECOND);
     until_assigned(&consumer, 3);
     let producer = stage.broker.transactional();
@@ -116,6 +119,7 @@ fn aborted_transactions_are_never_delivered_and_never_hold_a_commit() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn what_compaction_has_left_is_delivered_and_the_commit_reaches_the_end() {
     let compacted = [
         ("cleanup.policy", "compact"),
@@ -123,7 +127,7 @@ fn what_compaction_has_left_is_delivered_and_the_commit_reaches_the_end() {
         ("min.cleanable.dirty.ratio", "0.01"),
         ("min.compaction.lag.ms", "0"),
     ];
-    let Some(stage) = Stage::new("compacts", 1, &compacted) else { return };
+    let stage = Stage::new("compacts", 1, &compacted);
     let producer = stage.broker.producer();
     let mut sent = 0;
     // Segments roll only on an append, and are compacted later, so keep writing until most messages

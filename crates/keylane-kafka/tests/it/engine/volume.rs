@@ -13,11 +13,12 @@ use keylane_testkit::recorder::{Recorded, Recorder};
 use super::{Filler, Stage, is_deep, until};
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn many_keyed_messages_keep_every_promise() {
     const PARTITIONS: u32 = 8;
     let messages: u64 = if is_deep() { 1_000_000 } else { 200_000 };
     let (budget, fetch) = (20_000, 512);
-    let Some(mut stage) = Stage::new("million", 8, &[]) else { return };
+    let mut stage = Stage::new("million", 8, &[]);
     let limit = u64::try_from(budget + 8 * fetch).unwrap();
     stage.recorder = Recorder::with_in_flight_limit(Scope::key(), limit);
     let mut filler = Filler::new(&stage, PARTITIONS, 10_000);
@@ -60,9 +61,10 @@ fn many_keyed_messages_keep_every_promise() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_listener_slower_than_the_poll_limit_does_not_cost_the_membership() {
     let limit = Duration::from_secs(3);
-    let Some(stage) = Stage::new("slow", 1, &[]) else { return };
+    let stage = Stage::new("slow", 1, &[]);
     let builder = stage.broker.source().set("max.poll.interval.ms", limit.as_millis().to_string());
     let source = Recorded::new(builder.build().unwrap(), &stage.recorder);
     let (recorder, queue) = (stage.recorder.clone(), QueueId::new(&stage.broker.topic, 0));

@@ -6,8 +6,9 @@ use std::net::{TcpListener, TcpStream};
 use super::{PASSWORD, Stage, USER, WRONG, base64, gets_in, is_refused, token};
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_LOGIN"]
 fn a_token_of_a_provider() {
-    let Some(stage) = Stage::new("oidc", "KEYLANE_KAFKA_LOGIN") else { return };
+    let stage = Stage::new("oidc", "KEYLANE_KAFKA_LOGIN");
     let provider = provider();
     let settings = |secret| {
         [

@@ -27,8 +27,9 @@ fn await_problem(member: &mut Member, text: &str) {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_LOGIN"]
 fn a_token_file_is_read_again_after_its_token_has_expired() {
-    let Some(stage) = Stage::new("token-file", "KEYLANE_KAFKA_LOGIN") else { return };
+    let stage = Stage::new("token-file", "KEYLANE_KAFKA_LOGIN");
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("token");
     std::fs::write(&path, token_for(30)).unwrap();
@@ -47,14 +48,15 @@ fn a_token_file_is_read_again_after_its_token_has_expired() {
 /// accepted, and ends their sessions after three seconds.
 #[cfg(feature = "msk-iam")]
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_LOGIN"]
 fn iam_tokens_are_sent_and_renewed() {
-    use super::variable;
+    use keylane_harness::required;
 
-    let Some(stage) = Stage::new("iam", "KEYLANE_KAFKA_LOGIN") else { return };
-    let Some(folder) = variable("KEYLANE_KAFKA_KEYTABS") else { return };
-    let Some(config) = variable("AWS_CONFIG_FILE") else { return };
+    let stage = Stage::new("iam", "KEYLANE_KAFKA_LOGIN");
+    let folder = required("KEYLANE_KAFKA_KEYTABS");
+    let config = required("AWS_CONFIG_FILE");
     // Otherwise missing credentials would lead to a request outside this machine.
-    let Some(is_off) = variable("AWS_EC2_METADATA_DISABLED") else { return };
+    let is_off = required("AWS_EC2_METADATA_DISABLED");
     assert_eq!(is_off, "true");
     let (keys, logins) = (format!("{folder}/aws-keys"), format!("{folder}/iam-logins"));
     // Credentials that last five seconds from each request.

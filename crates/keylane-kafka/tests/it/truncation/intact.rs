@@ -60,8 +60,9 @@ mod real_broker {
 
     /// Each eager rebalance returns the partition to the member whose instance id sorts first.
     #[test]
+    #[ignore = "needs KEYLANE_KAFKA"]
     fn rebalances_repeat_nothing() {
-        let Some(broker) = Broker::with_topic("rebalanced-list", 1, &[]) else { return };
+        let broker = Broker::with_topic("rebalanced-list", 1, &[]);
         let producer = broker.producer();
         produce(&producer, &broker.topic, 0..1_100);
         let member = |id: &str| {
@@ -92,8 +93,9 @@ mod real_broker {
 
     /// The list reaches past the last message, over a commit marker and an aborted transaction.
     #[test]
+    #[ignore = "needs KEYLANE_KAFKA"]
     fn transaction_markers_at_the_end_discard_no_list() {
-        let Some(broker) = Broker::with_topic("markers", 1, &[]) else { return };
+        let broker = Broker::with_topic("markers", 1, &[]);
         let topic = &broker.topic;
         let transaction = broker.transactional();
         transaction.begin_transaction().unwrap();
@@ -113,13 +115,14 @@ mod real_broker {
 
     /// Compaction removes messages that the member has read and listed.
     #[test]
+    #[ignore = "needs KEYLANE_KAFKA"]
     fn a_replay_after_compaction_is_no_truncation() {
         let compacted = [
             ("cleanup.policy", "compact"),
             ("segment.ms", "100"),
             ("min.cleanable.dirty.ratio", "0.01"),
         ];
-        let Some(broker) = Broker::with_topic("compacted-list", 1, &compacted) else { return };
+        let broker = Broker::with_topic("compacted-list", 1, &compacted);
         let queue = broker.queue(0);
         let producer = broker.producer();
         produce(&producer, &broker.topic, 0..1_100);

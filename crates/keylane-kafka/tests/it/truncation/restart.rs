@@ -33,13 +33,11 @@ fn await_list(broker: &Broker, group: &str) {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_RESTART"]
 fn messages_at_reused_offsets_are_not_skipped() {
-    let Some(restart) = restart() else { return };
-    let Ok(data) = std::env::var("KEYLANE_KAFKA_DATA") else {
-        keylane_harness::skipped!("needs KEYLANE_KAFKA_DATA, a folder");
-        return;
-    };
-    let Some(broker) = Broker::with_topic("reused", 1, &[]) else { return };
+    let restart = restart();
+    let data = keylane_harness::required("KEYLANE_KAFKA_DATA");
+    let broker = Broker::with_topic("reused", 1, &[]);
     let topic = &broker.topic;
     produce(&broker.producer(), topic, 0..600);
     let segment = format!("{data}/{topic}-0/00000000000000000000.log");

@@ -142,7 +142,7 @@ static GROUPS: LazyLock<Mutex<HashMap<String, JavaGroup>>> = LazyLock::new(Mutex
 
 /// One JVM for all tests of this process. It exits when the process closes its input.
 static JVM: LazyLock<Mutex<ChildStdin>> = LazyLock::new(|| {
-    let mut java = apache::java(&apache::peers().unwrap(), "peer.Scripted");
+    let mut java = apache::java(&apache::peers(), "peer.Scripted");
     let mut child = java.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let input = child.stdin.take().unwrap();
     std::thread::spawn(move || {

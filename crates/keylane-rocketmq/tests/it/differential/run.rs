@@ -7,7 +7,6 @@ use keylane_source::{QueueId, Watermark};
 use serde_json::{Value, json};
 
 use super::clients::{Calls, Kind, Options, Running};
-use crate::apache;
 use crate::broker::frame::Frame;
 use crate::engine::until;
 use crate::real::{self, Real};
@@ -35,20 +34,17 @@ pub(super) fn expect(numbers: impl IntoIterator<Item = u64>, end: u64) -> Observ
 pub(super) struct Pair(pub(super) [Run; 2]);
 
 impl Pair {
-    /// Creates a pair on the shared broker. Returns `None` if the test is skipped.
-    pub(super) fn shared() -> Option<Self> {
+    /// Creates a pair on the shared broker.
+    pub(super) fn shared() -> Self {
         Self::with_queues(2)
     }
 
-    pub(super) fn with_queues(queues: u32) -> Option<Self> {
-        let test = "a differential test";
-        real::is_there(test).then_some(())?;
-        apache::peers().map_err(|why| apache::skip(test, &why)).ok()?;
-        Some(Self::at(&std::env::var("KEYLANE_ROCKETMQ").unwrap(), queues))
+    pub(super) fn with_queues(queues: u32) -> Self {
+        Self::at(&keylane_harness::required("KEYLANE_ROCKETMQ"), queues)
     }
 
     pub(super) fn deep() -> Option<Self> {
-        real::is_deep("a differential test").then(Self::shared)?
+        real::is_deep("a differential test").then(Self::shared)
     }
 
     pub(super) fn at(server: &str, queues: u32) -> Self {

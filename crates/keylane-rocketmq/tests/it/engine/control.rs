@@ -8,8 +8,9 @@ use super::{Filler, STOP, Stage, until};
 use crate::real::until_readable;
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn seeks_are_committed_and_a_backfill_stops_despite_an_empty_queue() {
-    let Some(stage) = Stage::shared("seeks_are_committed", 2, Scope::key()) else { return };
+    let stage = Stage::shared(2, Scope::key());
     let mut filler = Filler::new(&stage, 1);
     filler.put(0, &vec![Outgoing::new("body").sharding_key("key"); 50]);
     let queue = stage.queues[0];

@@ -36,13 +36,14 @@ impl Ledger {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn failovers_cause_no_overlap_and_no_loss() {
     let name = "failovers_cause_no_overlap_and_no_loss";
     if real::is_before_5() {
         return keylane_harness::skipped!("{name}: version 4 has no controller");
     }
     let apache = real::is_deep(name).then(|| Apache::replicated(name, 2 * LEASE));
-    let Some(mut apache) = apache.flatten() else { return };
+    let Some(mut apache) = apache else { return };
     let stage = &Stage::at(apache.address(), 4, Scope::key());
     let ledger = &Arc::new(Mutex::new(Ledger::default()));
     let first = join(stage, ledger, Mode::KeySharded);

@@ -9,8 +9,9 @@ use crate::real::real;
 mod processes;
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn a_fatal_message_is_dead_lettered_by_the_sixth_start() {
-    let Some(real) = real("a_fatal_message_is_dead_lettered_by_the_sixth_start", 4) else { return };
+    let real = real(4);
     let spec = format!("server={};topic={};group={}", real.server, real.topic, real.group);
     let mut member = Supervisor::new("engine::crashes::a_member", &(spec + ";attempts=3"));
     for (index, &queue) in real.route.readable().iter().enumerate() {

@@ -17,10 +17,10 @@ use super::{Filler, STOP, Stage, builder, until};
 use crate::member::{Member, at};
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn many_keys_in_both_ordered_modes_with_failures_and_panics() {
-    let name = "many_keys_in_both_ordered_modes_with_failures_and_panics";
     for (mode, scope) in [(Mode::KeySharded, Scope::key()), (Mode::QueueLocked, Scope::Queue)] {
-        let Some(stage) = Stage::shared(name, 4, scope) else { return };
+        let stage = Stage::shared(4, scope);
         let mut filler = Filler::new(&stage, 4_000);
         filler.send(20_000);
         let (sent, ends) = (filler.sent, filler.ends);
@@ -53,10 +53,10 @@ fn many_keys_in_both_ordered_modes_with_failures_and_panics() {
 /// A message that an orderly listener always rejects goes once to the same dead-letter topic as
 /// with Java's client, and the later messages of its key are then delivered.
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn orderly_retries_past_the_limit_end_in_the_dead_letter_topic() {
-    let name = "orderly_retries_past_the_limit_end_in_the_dead_letter_topic";
     for (mode, scope) in [(Mode::KeySharded, Scope::key()), (Mode::QueueLocked, Scope::Queue)] {
-        let Some(stage) = Stage::shared(name, 4, scope) else { return };
+        let stage = Stage::shared(4, scope);
         crate::real::create_dead_letter_topic(&stage.client, &stage.group);
         let mut poison = BTreeSet::new();
         for (index, queue) in stage.queues.iter().enumerate() {
@@ -121,10 +121,10 @@ fn dead(stage: &Stage, least: usize) -> BTreeSet<String> {
 /// Consumes the flights of 2013, keyed by aircraft, with one queue per airport. The keys have a
 /// real-world distribution, and some messages have none.
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn three_hundred_thousand_flights_by_tail_number() {
     const FLIGHTS: usize = 300_000;
-    let name = "three_hundred_thousand_flights_by_tail_number";
-    let Some(stage) = Stage::shared(name, 3, Scope::key()) else { return };
+    let stage = Stage::shared(3, Scope::key());
     let file =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../../xtask/engine/data/flights-2013.csv.gz");
     let file = std::fs::File::open(&file).unwrap_or_else(|e| panic!("{}: {e}", file.display()));

@@ -139,8 +139,9 @@ fn assert_prompt(cause: &str, start: Instant) {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn busy_queues() {
-    let Some(stage) = Stage::shared("busy_queues", QUEUES, Scope::key()) else { return };
+    let stage = Stage::shared(QUEUES, Scope::key());
     let group = Group::new(&stage);
     let mut filler = Filler::new(&stage, 400).without_sharding_keys();
     let first = group.join("m1");
@@ -155,8 +156,9 @@ fn busy_queues() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn idle_queues() {
-    let Some(stage) = Stage::shared("idle_queues", QUEUES, Scope::key()) else { return };
+    let stage = Stage::shared(QUEUES, Scope::key());
     let group = Group::new(&stage);
     let mut filler = Filler::new(&stage, 400).without_sharding_keys();
     let first = group.join("m1");

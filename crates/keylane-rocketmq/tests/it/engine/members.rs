@@ -38,9 +38,9 @@ const BROKER_LEASE: Duration = Duration::from_secs(15);
 
 /// In queue-locked mode, a handover redelivers nothing.
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn queue_locked_members_that_join_and_leave_hand_over_without_a_duplicate() {
-    let name = "queue_locked_members_that_join_and_leave_hand_over_without_a_duplicate";
-    let Some(stage) = Stage::shared(name, 4, Scope::Queue) else { return };
+    let stage = Stage::shared(4, Scope::Queue);
     let (handed, duplicates) = join_and_leave(stage, Mode::QueueLocked);
     assert_eq!(duplicates, 0);
     assert_eq!(handed.otherwise, 0, "{handed:?}");
@@ -50,9 +50,9 @@ fn queue_locked_members_that_join_and_leave_hand_over_without_a_duplicate() {
 /// The next owner begins exactly at the first unfinished message. Later messages that other shards
 /// had finished are redelivered, because the broker stores only one offset per queue.
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn key_sharded_members_that_join_and_leave_hand_over_at_the_first_unfinished_message() {
-    let name = "key_sharded_members_that_join_and_leave_hand_over_at_the_first_unfinished_message";
-    let Some(stage) = Stage::shared(name, 4, Scope::key()) else { return };
+    let stage = Stage::shared(4, Scope::key());
     let (handed, duplicates) = join_and_leave(stage, Mode::KeySharded);
     println!("{duplicates} messages had been finished behind an unfinished one, and came twice");
     assert_eq!(handed.otherwise, 0, "{handed:?}");
@@ -87,9 +87,10 @@ fn join_and_leave(stage: Stage, mode: Mode) -> (Handed, u64) {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn a_killed_members_queues_go_to_its_successor_once_its_locks_have_run_out() {
     let name = "a_killed_members_queues_go_to_its_successor_once_its_locks_have_run_out";
-    let Some(apache) = Apache::start(name, BROKER_LEASE) else { return };
+    let apache = Apache::start(name, BROKER_LEASE);
     let stage = Stage::at(apache.address(), 4, Scope::key());
     let mut members = Group::new(&stage, Mode::KeySharded, LEASE);
     let mut filler = Filler::new(&stage, 400);
@@ -217,13 +218,10 @@ fn a_member() {
 type Handled = Arc<Mutex<BTreeMap<u32, Vec<u64>>>>;
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn a_java_member_and_ours_share_the_queues_without_overlap_or_gap() {
-    let name = "a_java_member_and_ours_share_the_queues_without_overlap_or_gap";
-    let Some(stage) = Stage::shared(name, 4, Scope::Queue) else { return };
-    let class_path = match apache::peers() {
-        Ok(class_path) => class_path,
-        Err(why) => return apache::skip(name, &why),
-    };
+    let stage = Stage::shared(4, Scope::Queue);
+    let class_path = apache::peers();
     let ours: Handled = Arc::default();
     let noted = Arc::clone(&ours);
     // Read the retry topic as Java does, because all members need the same subscriptions.

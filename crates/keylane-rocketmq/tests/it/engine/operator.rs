@@ -20,11 +20,12 @@ use crate::member::Member;
 const MS: Duration = Duration::from_millis(1);
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn a_broker_that_is_killed_twice_under_load_loses_nothing() {
     let name = "a_broker_that_is_killed_twice_under_load_loses_nothing";
     // The lease outlasts the restart. An expired lock would restart the queue from its stored
     // offset, which the killed broker may have lost.
-    let Some(mut apache) = Apache::start(name, Duration::from_secs(300)) else { return };
+    let mut apache = Apache::start(name, Duration::from_secs(300));
     let stage = Stage::at(apache.address(), 4, Scope::key());
     let config = stage.config().lock_lease(Duration::from_secs(200));
     let source = RocketMqSource::new(config).unwrap();
@@ -49,9 +50,10 @@ fn a_broker_that_is_killed_twice_under_load_loses_nothing() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn offsets_that_the_operators_tool_resets_are_read_again() {
     let name = "offsets_that_the_operators_tool_resets_are_read_again";
-    let Some(apache) = Apache::start(name, Duration::from_secs(60)) else { return };
+    let apache = Apache::start(name, Duration::from_secs(60));
     let stage = Stage::at(apache.address(), 4, Scope::key());
     // The broker holds a long poll for a minute, and does not report a reset to it.
     let config = stage.config().hold(Duration::from_secs(60));
@@ -101,9 +103,10 @@ fn assert_status_is_shown(apache: &Apache, stage: &Stage) {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn a_lock_that_runs_out_stops_its_queue_until_it_is_held_again() {
     let name = "a_lock_that_runs_out_stops_its_queue_until_it_is_held_again";
-    let Some(apache) = Apache::start(name, Duration::from_secs(8)) else { return };
+    let apache = Apache::start(name, Duration::from_secs(8));
     let stage = Stage::at(apache.address(), 2, Scope::key());
     let config = stage.config().lock_lease(Duration::from_secs(4));
     let losses = Losses::default();
@@ -170,9 +173,10 @@ fn lock(stage: &Stage, code: i32) -> usize {
 /// After a hang, the broker lists dead connections for two more minutes. They must not count as
 /// members.
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn after_a_hang_every_queue_is_read_again() {
     let name = "after_a_hang_every_queue_is_read_again";
-    let Some(apache) = Apache::start(name, Duration::from_secs(15)) else { return };
+    let apache = Apache::start(name, Duration::from_secs(15));
     let stage = Stage::at(apache.address(), 4, Scope::key());
     let impatient = stage.config().call_timeout(Duration::from_secs(1));
     let mut member = Member::reading(impatient, &stage.queues);

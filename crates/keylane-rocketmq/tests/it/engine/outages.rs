@@ -45,7 +45,7 @@ fn until_reported(member: &Consumer, text: &str) {
 /// member that uses the proxy.
 fn proxied(test: &str) -> Option<(Apache, Stage, Config)> {
     let runs = !real::is_before_5() && real::is_deep(test);
-    let apache = runs.then(|| Apache::proxied(test, ""))??;
+    let apache = runs.then(|| Apache::proxied(test, ""))?;
     let stage = Stage::at(apache.address(), 4, Scope::key());
     assert_eq!(stage.queues[2].broker(), Some("broker-b"));
     let config = Config::new([apache.proxy()], &stage.group).subscribe(&stage.topic, "*");
@@ -53,6 +53,7 @@ fn proxied(test: &str) -> Option<(Apache, Stage, Config)> {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn a_member_is_ready_again_after_the_proxy_was_silent() {
     let Some((apache, _stage, config)) = proxied("the_proxy_was_silent") else { return };
     let (member, _) = member(config);
@@ -66,6 +67,7 @@ fn a_member_is_ready_again_after_the_proxy_was_silent() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn a_broker_that_is_down_is_named_until_it_returns() {
     let Some((mut apache, stage, config)) = proxied("a_broker_that_is_down") else { return };
     let direct = Config::new([apache.address()], "direct").subscribe(&stage.topic, "*");
@@ -84,6 +86,7 @@ fn a_broker_that_is_down_is_named_until_it_returns() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn locks_are_restored_at_a_broker_that_restarted_behind_the_proxy() {
     let Some((mut apache, stage, config)) = proxied("restarted_behind_the_proxy") else { return };
     // No renewal or route refresh is due within the test.
@@ -110,10 +113,11 @@ fn locks_are_restored_at_a_broker_that_restarted_behind_the_proxy() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn an_offset_past_the_end_after_a_restart_replays_only_newer_messages() {
     let name = "an_offset_past_the_end_after_a_restart";
     let apache = !real::is_before_5() && real::is_deep(name);
-    let Some(mut apache) = apache.then(|| Apache::start(name, STOP)).flatten() else { return };
+    let Some(mut apache) = apache.then(|| Apache::start(name, STOP)) else { return };
     let stage = Stage::at(apache.address(), 2, Scope::key());
     let send = |index: usize, count, end| {
         stage.client.send_batch(stage.queues[index], &vec![Outgoing::new("x"); count]).unwrap();

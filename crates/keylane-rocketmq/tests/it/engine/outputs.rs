@@ -126,10 +126,11 @@ impl Drop for Production<'_> {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn no_output_is_missing_and_each_key_ends_on_its_last() {
     let name = "no_output_is_missing_and_each_key_ends_on_its_last";
     let apache = real::is_deep(name).then(|| Apache::with_two_brokers(name, BROKER_LEASE));
-    let Some(mut apache) = apache.flatten() else { return };
+    let Some(mut apache) = apache else { return };
     let client = Client::new([apache.address()]).unwrap();
     let queues = create_topic(&client, "broker-a", "in");
     create_topic(&client, "broker-b", "out");

@@ -25,9 +25,9 @@ fn until_problem(member: &Consumer, text: &str) {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn a_topic_that_is_created_after_the_start_loses_nothing_with_latest() {
-    let test = "a_topic_that_is_created_after_the_start_loses_nothing_with_latest";
-    let Some(real) = real(test, 2) else { return };
+    let real = real(2);
     let topic = format!("{}-late", real.topic);
     let config = Config::new([&real.server], &real.group).subscribe(&topic, "*").retries(false);
     // The member is not polled until the messages are sent, so it cannot see the topic earlier.
@@ -49,9 +49,9 @@ fn a_topic_that_is_created_after_the_start_loses_nothing_with_latest() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn latest_delivers_exactly_the_messages_that_are_sent_after_the_start() {
-    let test = "latest_delivers_exactly_the_messages_that_are_sent_after_the_start";
-    let Some(real) = real(test, 1) else { return };
+    let real = real(1);
     let queue = real.route.readable()[0];
     real.send(queue, &vec![Outgoing::new("old"); 10]);
     until("the old messages are indexed", || match real.client.max_offset(queue) {
@@ -68,9 +68,9 @@ fn latest_delivers_exactly_the_messages_that_are_sent_after_the_start() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn a_stored_offset_one_past_the_end_replays_without_a_restart() {
-    let test = "a_stored_offset_one_past_the_end_replays_without_a_restart";
-    let Some(real) = real(test, 1) else { return };
+    let real = real(1);
     let queue = real.route.readable()[0];
     real.send(queue, &vec![Outgoing::new("x"); 200]);
     // A first member's heartbeat creates the group.
@@ -88,9 +88,9 @@ fn a_stored_offset_one_past_the_end_replays_without_a_restart() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn a_twin_waits_for_the_locks_and_takes_over_after_a_stop() {
-    let test = "a_twin_waits_for_the_locks_and_takes_over_after_a_stop";
-    let Some(stage) = Stage::shared(test, 4, Scope::key()) else { return };
+    let stage = Stage::shared(4, Scope::key());
     let member = || {
         let source = RocketMqSource::new(stage.config().client_id("pod-0")).unwrap();
         start(source, &stage.recorder, Mode::KeySharded, Duration::from_millis(1))

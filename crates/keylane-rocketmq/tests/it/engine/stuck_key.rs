@@ -105,11 +105,12 @@ impl Group {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn a_silent_or_killed_broker_repeats_only_recent_work() {
     let name = "a_silent_or_killed_broker_repeats_only_recent_work";
     let default_flush = "flushConsumerOffsetInterval=5000\n";
     let apache = real::is_deep(name).then(|| Apache::with_settings(name, default_flush));
-    let Some(mut apache) = apache.flatten() else { return };
+    let Some(mut apache) = apache else { return };
     let mut group = Group::new(&apache);
     let member = group.start();
 
@@ -135,11 +136,12 @@ fn a_silent_or_killed_broker_repeats_only_recent_work() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn a_new_master_repeats_only_recent_work() {
     let name = "a_new_master_repeats_only_recent_work";
     let runs = !real::is_before_5() && real::is_deep(name);
     let apache = runs.then(|| Apache::replicated(name, Duration::from_secs(60)));
-    let Some(mut apache) = apache.flatten() else { return };
+    let Some(mut apache) = apache else { return };
     let mut group = Group::new(&apache);
     let (member, client) = (group.start(), group.stage.client.clone());
     let master = || Some(client.route("t").ok()?.masters().next()?.1.to_owned());

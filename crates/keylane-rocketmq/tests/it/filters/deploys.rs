@@ -176,10 +176,10 @@ fn members_whose_filter_was_never_registered_resume_when_the_other_member_leaves
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_loses_nothing_and_stalls_nothing_when_a_filter_changes() {
     for scenario in [widen, narrow, withdraw_a_canary] {
-        let name = "real_broker_loses_nothing_and_stalls_nothing_when_a_filter_changes";
-        let Some(real) = real(name, QUEUES) else { return };
+        let real = real(QUEUES);
         scenario(&Deploy::new(&real.server, &real.group, &real.topic));
     }
 }

@@ -67,13 +67,14 @@ fn is_free(real: &Real, queue: QueueId) -> bool {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_in_strict_mode_frees_no_fresh_lock() {
     let name = "real_broker_in_strict_mode_frees_no_fresh_lock";
     if is_before_5() {
         return keylane_harness::skipped!("{name}: version 4 has no strict mode");
     }
     let apache = is_deep(name).then(|| Apache::with_settings(name, "lockInStrictMode=true\n"));
-    let Some(apache) = apache.flatten() else { return };
+    let Some(apache) = apache else { return };
     let real = real_at(apache.address(), 1);
     let queue = real.route.readable()[0];
     let mut member = Member::join(real.config());

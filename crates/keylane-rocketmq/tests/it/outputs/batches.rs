@@ -256,9 +256,9 @@ fn until_read(real: &Real, topic: &str, count: usize) -> Vec<Message> {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_stores_keyed_outputs_in_a_compaction_topic_and_refuses_keyless_ones() {
-    let test = "real_broker_stores_keyed_outputs_in_a_compaction_topic_and_refuses_keyless_ones";
-    let Some(real) = real(test, 2) else { return };
+    let real = real(2);
     let to = topic_with(&real, "compacted", "+cleanup.policy=COMPACTION");
     let key = |n| if n == 50 { "n".to_owned() } else { format!("key-{n}") };
     send(&real, (0..101).map(|n| (key(n), n.to_string())));
@@ -276,10 +276,9 @@ fn real_broker_stores_keyed_outputs_in_a_compaction_topic_and_refuses_keyless_on
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_stores_keyless_outputs_in_normal_and_fifo_topics() {
-    let Some(real) = real("real_broker_stores_keyless_outputs_in_normal_and_fifo_topics", 2) else {
-        return;
-    };
+    let real = real(2);
     send(&real, (0..20).map(|n| ("key".to_owned(), n.to_string())));
     let topics = ["NORMAL", "FIFO"].map(|kind| typed_topic(&real, kind, kind).topic());
     let text = |n: usize| if n == 0 { String::new() } else { n.to_string() };
@@ -297,9 +296,9 @@ fn real_broker_stores_keyless_outputs_in_normal_and_fifo_topics() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_stores_copies_of_delayed_messages_with_own_ids_but_no_delayed_output() {
-    let test = "real_broker_stores_copies_of_delayed_messages_with_own_ids_but_no_delayed_output";
-    let Some(real) = real(test, 2) else { return };
+    let real = real(2);
     let to = typed_topic(&real, "out", "NORMAL").topic();
     let inputs = [("DELAY", "1".to_owned()), ("TAGS", "plain".into()), ("TAGS", "late".into())];
     for (n, (name, value)) in inputs.into_iter().enumerate() {
@@ -333,12 +332,13 @@ fn real_broker_stores_copies_of_delayed_messages_with_own_ids_but_no_delayed_out
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_stores_no_output_in_a_topic_whose_type_its_proxy_refuses() {
     let test = "real_broker_stores_no_output_in_a_topic_whose_type_its_proxy_refuses";
     if !real::is_behind_a_proxy() {
         return keylane_harness::skipped!("{test}: only a proxy checks a topic's type");
     }
-    let Some(real) = real(test, 2) else { return };
+    let real = real(2);
     let has_all = real::version().starts_with("5.5.");
     let kinds = if has_all { &["DELAY", "PRIORITY", "LITE"][..] } else { &["DELAY"] };
     let topics: Vec<_> = kinds.iter().map(|kind| typed_topic(&real, kind, kind).topic()).collect();

@@ -12,8 +12,9 @@ use crate::member::{Member, commit};
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn no_pull_of_a_backlog_times_out() {
-    let Some(real) = real("no_pull_of_a_backlog_times_out", 8) else { return };
+    let real = real(8);
     let batch: Vec<_> = (0..500).map(|_| Outgoing::new("x".repeat(1_000))).collect();
     for index in 0..24 {
         real.send(real.queue(index % 8), &batch);
@@ -29,9 +30,9 @@ fn no_pull_of_a_backlog_times_out() {
 
 /// A check for an offset reset must not return the paused queue's next message.
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn no_commit_times_out_while_large_messages_are_paused() {
-    let test = "no_commit_times_out_while_large_messages_are_paused";
-    let Some(real) = real(test, 8) else { return };
+    let real = real(8);
     let batch: Vec<_> = (0..4).map(|_| Outgoing::new("x".repeat(500_000))).collect();
     for index in 0..16 {
         real.send(real.queue(index % 8), &batch);

@@ -61,8 +61,9 @@ fn expect_with_each_filter(real: &Real, all: &[(usize, String)]) {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn a_backlog_is_delivered_exactly() {
-    let Some(real) = real("a_backlog_is_delivered_exactly", 1) else { return };
+    let real = real(1);
     let all: Vec<_> = (0..10_000).map(|number| (number, number.to_string())).collect();
     for chunk in all.chunks(500) {
         let batch: Vec<_> = chunk.iter().cloned().map(|(n, body)| message(n, body)).collect();
@@ -73,8 +74,9 @@ fn a_backlog_is_delivered_exactly() {
 
 /// A response exceeds `pull_bytes` once it is decompressed, so it is decoded in parts.
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn a_compressed_backlog_is_delivered_exactly() {
-    let Some(real) = real("a_compressed_backlog_is_delivered_exactly", 1) else { return };
+    let real = real(1);
     let body = |number: usize| format!("{number:010}").repeat(500 + number / 200 % 2 * 1_000);
     let all: Vec<_> = (0..2_000).map(|number| (number, body(number))).collect();
     // Send the messages one by one, because batches are not compressed.

@@ -67,6 +67,7 @@ fn stop_healthy(real: &Real, member: Consumer) {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ_KEYS"]
 fn each_start_position_works() {
     let starts = [
         (None, "SUB", 20),
@@ -74,7 +75,7 @@ fn each_start_position_works() {
         (Some(StartFrom::TimestampMs(1)), "SUB|GET", 20),
     ];
     for (from, actions, expected) in starts {
-        let Some(real) = secure("each_start_position_works", 2) else { return };
+        let real = secure(2);
         fill(&real, "old");
         let builder = builder(&real, account(&real, actions, &[]));
         let member = start(from.into_iter().fold(builder, ConsumerBuilder::start_from));
@@ -89,8 +90,9 @@ fn each_start_position_works() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ_KEYS"]
 fn a_start_by_time_without_get_names_the_permission() {
-    let Some(real) = secure("a_start_by_time_without_get_names_the_permission", 1) else { return };
+    let real = secure(1);
     fill(&real, "old");
     let builder = builder(&real, account(&real, "SUB", &[]));
     let member = start(builder.start_from(StartFrom::TimestampMs(1)));
@@ -134,17 +136,18 @@ fn dead_letters_are_redriven(real: &Real, access: Access, sink: RocketMqDeadLett
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ_KEYS"]
 fn dead_letters_of_the_group_are_stored_and_redriven() {
-    let Some(real) = secure("dead_letters_of_the_group_are_stored_and_redriven", 2) else { return };
+    let real = secure(2);
     let access = account(&real, "SUB", &[]);
     let sink = RocketMqDeadLetters::with_access([&real.server], &real.group, access.clone());
     dead_letters_are_redriven(&real, access, sink.unwrap(), &format!("%DLQ%{}", real.group));
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ_KEYS"]
 fn dead_letters_in_an_ordinary_topic_are_stored_and_redriven() {
-    let test = "dead_letters_in_an_ordinary_topic_are_stored_and_redriven";
-    let Some(real) = secure(test, 2) else { return };
+    let real = secure(2);
     let dead = format!("{}-dead", real.topic);
     real::create_topic(&real.client, &dead, 1);
     let access = account(&real, "SUB", &[topic(&dead, "PUB")]);
@@ -155,8 +158,9 @@ fn dead_letters_in_an_ordinary_topic_are_stored_and_redriven() {
 /// The requests of a service with a state topic, with the permissions of
 /// `docs/service/control-and-the-state-topic.md`.
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ_KEYS"]
 fn a_member_can_use_its_state_topic() {
-    let Some(real) = secure("a_member_can_use_its_state_topic", 1) else { return };
+    let real = secure(1);
     let state = format!("{}-state", real.topic);
     real::create_topic(&real.client, &state, 1);
     let tools = ("Group:TOOLS_CONSUMER".to_owned(), "SUB");
@@ -187,8 +191,9 @@ fn a_member_can_use_its_state_topic() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ_KEYS"]
 fn a_restart_with_a_state_topic_repeats_nothing() {
-    let Some(real) = secure("a_restart_with_a_state_topic_repeats_nothing", 2) else { return };
+    let real = secure(2);
     let (group, config, state) = state_topic::on_real_broker(&real);
     let tools = ("Group:TOOLS_CONSUMER".to_owned(), "SUB");
     let access = account(&real, "SUB", &[topic(&state, "PUB|SUB|GET"), tools]);

@@ -30,8 +30,8 @@ struct Pipeline {
 }
 
 impl Pipeline {
-    fn new(url: &str, settings: &str) -> Option<Self> {
-        let (servers, topic) = broker("KEYLANE_KAFKA")?;
+    fn new(url: &str, settings: &str) -> Self {
+        let (servers, topic) = broker("KEYLANE_KAFKA");
         let [client, ..] =
             ["", "-replies", "-dead"].map(|it| kafka_topic(&servers, &format!("{topic}{it}")));
         let mut config = ClientConfig::new();
@@ -47,7 +47,7 @@ impl Pipeline {
             "--kafka {servers} --topic {topic} --group {topic} --to {url} --config forward.toml \
              --reply-topic {topic}-replies --dead-letter-topic {topic}-dead"
         );
-        Some(Self { shell, client, topic, options, reader, replies: Vec::new() })
+        Self { shell, client, topic, options, reader, replies: Vec::new() }
     }
 
     /// Publishes each number with the key `number % keys`, in the partition `number % partitions`.
@@ -112,6 +112,7 @@ fn headers(reply: &OwnedMessage) -> Vec<String> {
 const ONE_ATTEMPT: &str = "circuit_breaker = false\nfailure.attempts_max = 1\n";
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_reply_is_stored_whole_or_fails_its_attempt() {
     let answer: Answer = |request: &Seen| match request.offset() {
         0 => vec![Part::Data(300_000)],
@@ -125,7 +126,7 @@ fn a_reply_is_stored_whole_or_fails_its_attempt() {
         let options = Options { is_http2, answer: Some(answer), ..Options::default() };
         let server =
             Server::start(options, |it| async move { if it.offset() == 5 { 409 } else { 200 } });
-        let Some(mut pipeline) = Pipeline::new(&server.url, ONE_ATTEMPT) else { return };
+        let mut pipeline = Pipeline::new(&server.url, ONE_ATTEMPT);
         pipeline.publish(0..7, 1, 1);
         let options = format!("{flag} --stop-at-end --reply-bytes-max 300kB --on 409=done");
         pipeline.shell.finish(pipeline.member(0, &options));
@@ -139,13 +140,14 @@ fn a_reply_is_stored_whole_or_fails_its_attempt() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_reply_has_the_routing_key_and_its_context() {
     let endpoint = Endpoint::start(|request| match request.offset() {
         0 => response(201, "content-type: text/csv\r\nset-cookie: a\r\n", "a"),
         1 => response(200, "traceparent: own\r\ntracestate: a=b\r\n", "b"),
         _ => "HTTP/1.0 200 OK\r\n\r\nunframed".to_owned(),
     });
-    let Some(mut pipeline) = Pipeline::new(&endpoint.url, ONE_ATTEMPT) else { return };
+    let mut pipeline = Pipeline::new(&endpoint.url, ONE_ATTEMPT);
     pipeline.publish(0..3, 3, 1);
     pipeline.shell.finish(pipeline.member(0, "--stop-at-end --key-header shop"));
     pipeline.read(2);
@@ -160,6 +162,7 @@ fn a_reply_has_the_routing_key_and_its_context() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn kills_rebalances_and_a_stuck_key_leave_each_reply_once_and_in_order() {
     const KEYS: usize = 20;
     const SETTINGS: &str = "commit_interval = '50ms'\nfailure.backoff.max = '1s'
@@ -186,7 +189,7 @@ fn kills_rebalances_and_a_stuck_key_leave_each_reply_once_and_in_order() {
         shared.1[number % 2].fetch_max(number, Relaxed);
         response(200, "", &number.to_string())
     });
-    let Some(mut pipeline) = Pipeline::new(&endpoint.url, SETTINGS) else { return };
+    let mut pipeline = Pipeline::new(&endpoint.url, SETTINGS);
     // Two members, so that each kill hits an owner and moves its partition.
     let mut members = vec![pipeline.member(0, ""), pipeline.member(1, "")];
     let step = messages / kills;
@@ -221,9 +224,10 @@ fn kills_rebalances_and_a_stuck_key_leave_each_reply_once_and_in_order() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_pattern_does_not_consume_the_replies() {
     let endpoint = Endpoint::start(|_| response(200, "", "reply"));
-    let Some(mut pipeline) = Pipeline::new(&endpoint.url, "") else { return };
+    let mut pipeline = Pipeline::new(&endpoint.url, "");
     pipeline.options =
         pipeline.options.replace("--topic ", "--topic ^").replace(" --group", ".* --group");
     let _member = pipeline.member(0, "");
@@ -235,9 +239,10 @@ fn a_pattern_does_not_consume_the_replies() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_tombstones_reply_has_the_key_of_its_entity() {
     let endpoint = Endpoint::start(|_| response(200, "", "reply"));
-    let Some(mut pipeline) = Pipeline::new(&endpoint.url, "") else { return };
+    let mut pipeline = Pipeline::new(&endpoint.url, "");
     let queue = pipeline.client.queues(&pipeline.topic).unwrap()[0].0;
     let tombstone = Message::new(queue, Offset::ZERO).with_key(r#"{"id":7}"#);
     let row = tombstone.clone().with_payload(r#"{"after":{"id":7}}"#);
@@ -248,11 +253,12 @@ fn a_tombstones_reply_has_the_key_of_its_entity() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_tombstones_reply_has_the_fields_own_text() {
     let endpoint = Endpoint::start(|_| response(200, "", "reply"));
     // No message names a schema, so the registry gets no request.
     let settings = format!("schema_registry.url = '{}'", endpoint.url);
-    let Some(mut pipeline) = Pipeline::new(&endpoint.url, &settings) else { return };
+    let mut pipeline = Pipeline::new(&endpoint.url, &settings);
     let queue = pipeline.client.queues(&pipeline.topic).unwrap()[0].0;
     // The ordering identities of these keys differ from their text: one is Base64, and one has a
     // trailing zero.

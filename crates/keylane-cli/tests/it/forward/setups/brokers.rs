@@ -110,8 +110,9 @@ fn the_check_starts_where_a_run_does() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn kafka_must_accept_the_largest_reply() {
-    let Some((servers, topic)) = broker("KEYLANE_KAFKA") else { return };
+    let (servers, topic) = broker("KEYLANE_KAFKA");
     let (shell, url) = (Shell::new(), Endpoint::start(|_| status(200)).url);
     let _clients = ["", "-replies"].map(|it| kafka_topic(&servers, &format!("{topic}{it}")));
     let options = format!(
@@ -124,8 +125,9 @@ fn kafka_must_accept_the_largest_reply() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn kafka_may_compact_the_input_but_not_the_dead_letters() {
-    let Some((servers, topic)) = broker("KEYLANE_KAFKA") else { return };
+    let (servers, topic) = broker("KEYLANE_KAFKA");
     let (shell, dead) = (Shell::new(), format!("{topic}-dead"));
     let admin: AdminClient<_> =
         ClientConfig::new().set("bootstrap.servers", &servers).create().unwrap();
@@ -163,8 +165,9 @@ fn run(shell: &Shell, options: &str) -> super::super::Process {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn kafka_takeovers_name_an_uncommitted_partition_and_another_assignor() {
-    let Some((servers, topic)) = broker("KEYLANE_KAFKA") else { return };
+    let (servers, topic) = broker("KEYLANE_KAFKA");
     let (shell, mut client) = (Shell::new(), kafka_topic(&servers, &topic));
     produce(&servers, &topic, 600, 2, 10);
     let [taken, reset] = ["taken", "reset"].map(|name| format!("{topic}-{name}"));

@@ -80,14 +80,14 @@ fn on_rocketmq(servers: &str, topic: &str, queues: u32) -> (Producer, Vec<QueueI
 impl Cluster {
     /// Creates a cluster, or returns `None` without a broker. On RocketMQ, each broker gets
     /// `queues` queues.
-    pub(super) fn create(variable: &str, queues: u32) -> Option<Self> {
-        let ((servers, topic), is_kafka) = (broker(variable)?, variable == KAFKA);
+    pub(super) fn create(variable: &str, queues: u32) -> Self {
+        let ((servers, topic), is_kafka) = (broker(variable), variable == KAFKA);
         let create = if is_kafka { on_kafka } else { on_rocketmq };
         let (producer, queues) = create(&servers, &topic, queues);
         let proxy = std::env::var("KEYLANE_ROCKETMQ_PROXY").ok().filter(|_| !is_kafka);
         let (servers, shell) = (proxy.unwrap_or(servers), Shell::new());
         std::fs::write(shell.path(CALLS), "").unwrap();
-        Some(Self {
+        Self {
             members: BTreeMap::new(),
             shell,
             is_kafka,
@@ -96,7 +96,7 @@ impl Cluster {
             queues,
             servers,
             producer,
-        })
+        }
     }
 
     /// Sends one message for each endpoint and number.

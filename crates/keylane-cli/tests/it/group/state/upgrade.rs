@@ -31,30 +31,32 @@ enum Backlog {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn kafka_repeats_no_request_or_reply_behind_a_stuck_key() {
     upgrade_and_roll_back(KAFKA, Backlog::OfKey);
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn kafka_repeats_nothing_behind_a_tenant() {
     upgrade_and_roll_back(KAFKA, Backlog::OfTenant);
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn rocketmq_repeats_nothing_behind_a_stuck_key() {
     upgrade_and_roll_back(ROCKETMQ, Backlog::OfKey);
 }
 
 #[test]
+#[ignore = "needs KEYLANE_ROCKETMQ"]
 fn rocketmq_repeats_nothing_behind_a_tenant() {
     upgrade_and_roll_back(ROCKETMQ, Backlog::OfTenant);
 }
 
 fn upgrade_and_roll_back(variable: &str, backlog: Backlog) {
-    let Some(cluster) = Cluster::create(variable, MEMBERS) else { return };
-    let Ok(previous) = std::env::var("KEYLANE_RELEASED") else {
-        return keylane_harness::skipped!("KEYLANE_RELEASED does not name an earlier command");
-    };
+    let cluster = Cluster::create(variable, MEMBERS);
+    let previous = keylane_harness::required("KEYLANE_RELEASED");
     let mut group = Group::new(cluster, backlog);
     let mut members = Vec::from_iter((0..MEMBERS).map(|number| group.start(&previous, number)));
     // A rebalance during the backlog could repeat messages, before any upgrade has begun.

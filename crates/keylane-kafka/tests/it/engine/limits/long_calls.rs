@@ -78,7 +78,7 @@ fn with_each_protocol(test: &str, run: impl Fn(&Stage, KafkaSourceBuilder) + Syn
     let eager = ("partition.assignment.strategy", "range");
     std::thread::scope(|scope| {
         for protocol in [Some(eager), Some(COOPERATIVE), None] {
-            let Some(stage) = Stage::new(test, 2, &[]) else { return };
+            let stage = Stage::new(test, 2, &[]);
             let broker = &stage.broker;
             let source = match protocol {
                 Some((name, value)) => broker.source().set(name, value),
@@ -93,6 +93,7 @@ fn with_each_protocol(test: &str, run: impl Fn(&Stage, KafkaSourceBuilder) + Syn
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_key_keeps_its_order_while_a_call_outlasts_the_session() {
     with_each_protocol("outlasts-session", |stage, source| {
         let handover = Handover::begin(stage, source, |builder| builder);
@@ -109,6 +110,7 @@ fn a_key_keeps_its_order_while_a_call_outlasts_the_session() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_hung_call_delays_a_rebalance_only_until_the_poll_interval_or_the_call_timeout() {
     let unchanged: fn(ConsumerBuilder) -> ConsumerBuilder = |builder| builder;
     let rows = [
@@ -116,7 +118,7 @@ fn a_hung_call_delays_a_rebalance_only_until_the_poll_interval_or_the_call_timeo
         ("300000", |builder| builder.call_timeout(Duration::from_secs(1)), "call_timeout"),
     ];
     for (poll_interval, options, setting) in rows {
-        let Some(stage) = Stage::new("hung-call", 2, &[]) else { return };
+        let stage = Stage::new("hung-call", 2, &[]);
         let source = stage.broker.source().set("max.poll.interval.ms", poll_interval);
         let handover = Handover::begin(&stage, source, options);
         handover.wait_for(setting, |event| {
@@ -128,6 +130,7 @@ fn a_hung_call_delays_a_rebalance_only_until_the_poll_interval_or_the_call_timeo
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_stop_during_the_wait_keeps_its_own_timeout() {
     with_each_protocol("stop-in-wait", |stage, source| {
         let handover = Handover::begin(stage, source, |builder| builder);

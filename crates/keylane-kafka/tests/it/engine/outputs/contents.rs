@@ -22,7 +22,7 @@ impl Flow {
 }
 
 fn outputs_without_a_key_follow_their_inputs_partition(guarantee: Guarantee) {
-    let Some(flow) = Flow::new("keyless", guarantee) else { return };
+    let flow = Flow::new("keyless", guarantee);
     let mut filler = Filler::new(&flow.stage, PARTITIONS, u64::from(PARTITIONS));
     for _ in 0..400 {
         filler.send();
@@ -43,7 +43,7 @@ fn outputs_without_a_key_follow_their_inputs_partition(guarantee: Guarantee) {
 }
 
 fn a_copy_keeps_absent_keys_tombstones_headers_and_timestamps(guarantee: Guarantee) {
-    let Some(flow) = Flow::new("copies", guarantee) else { return };
+    let flow = Flow::new("copies", guarantee);
     let input = &flow.stage.broker;
     let producer: BaseProducer =
         ClientConfig::new().set("bootstrap.servers", &input.servers).create().unwrap();

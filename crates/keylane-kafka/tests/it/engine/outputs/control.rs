@@ -56,8 +56,9 @@ impl Flow {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn consuming_to_the_end_passes_markers_and_empty_partitions() {
-    let Some(flow) = Flow::new("to-the-end", Guarantee::ExactlyOnce) else { return };
+    let flow = Flow::new("to-the-end", Guarantee::ExactlyOnce);
     assert_eq!(flow.copy_to_end(StartFrom::Earliest), 0);
     flow.transact(0, 0..300, true);
     flow.transact(1, 0..5, false);
@@ -69,9 +70,10 @@ fn consuming_to_the_end_passes_markers_and_empty_partitions() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn consuming_to_the_end_stops_if_nothing_follows_the_start() {
     for from in [StartFrom::Earliest, StartFrom::Latest] {
-        let Some(flow) = Flow::new("nothing-left", Guarantee::ExactlyOnce) else { return };
+        let flow = Flow::new("nothing-left", Guarantee::ExactlyOnce);
         flow.transact(0, 0..5, true);
         flow.stage.broker.delete_before(0, 6);
         assert_eq!(flow.copy_to_end(from), 0);
@@ -79,8 +81,9 @@ fn consuming_to_the_end_stops_if_nothing_follows_the_start() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn seeks_replay_exactly_their_range_and_a_pause_duplicates_no_output() {
-    let Some(flow) = Flow::new("control", Guarantee::ExactlyOnce) else { return };
+    let flow = Flow::new("control", Guarantee::ExactlyOnce);
     let (queue, empty) = (flow.stage.broker.queue(0), flow.stage.broker.queue(3));
     flow.transact(0, 0..10, true);
     let (consumer, events) = flow.copier(StartFrom::Earliest, false);

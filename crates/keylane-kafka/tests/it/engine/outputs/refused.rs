@@ -90,9 +90,7 @@ impl Flow {
 fn an_output_above_its_topics_limit_blocks_only_its_key_until_the_limit_is_raised(
     guarantee: Guarantee,
 ) {
-    let Some(flow) = Flow::with_output_settings("topic-limit", guarantee, &[SMALL_LIMIT]) else {
-        return;
-    };
+    let flow = Flow::with_output_settings("topic-limit", guarantee, &[SMALL_LIMIT]);
     let topic = flow.outputs.topic.clone();
     // Each of these outputs has another size. Leading zeros leave its number unchanged.
     let padded = move |message: &Message| {
@@ -110,19 +108,19 @@ fn an_output_above_its_topics_limit_blocks_only_its_key_until_the_limit_is_raise
 
 fn an_output_without_a_key_for_a_compacted_topic_blocks_only_its_message(guarantee: Guarantee) {
     let settings = [("cleanup.policy", "compact")];
-    let Some(flow) = Flow::with_output_settings("compacted", guarantee, &settings) else { return };
+    let flow = Flow::with_output_settings("compacted", guarantee, &settings);
     flow.blocks_one_key_until_it_copies(Output::to(&flow.outputs.topic), "needs a key");
 }
 
 /// A broker's default allows an hour.
 fn an_output_from_the_far_future_blocks_only_its_message(guarantee: Guarantee) {
-    let Some(flow) = Flow::new("future", guarantee) else { return };
+    let flow = Flow::new("future", guarantee);
     let in_2100 = Output::to(&flow.outputs.topic).with_timestamp_ms(4_102_444_800_000);
     flow.blocks_one_key_until_it_copies(in_2100.with_key(BLOCKED), "too far in the future");
 }
 
 fn an_output_for_a_missing_topic_blocks_only_its_key(guarantee: Guarantee) {
-    let Some(flow) = Flow::new("missing", guarantee) else { return };
+    let flow = Flow::new("missing", guarantee);
     let missing = Output::to(format!("{}-missing", flow.outputs.topic));
     flow.blocks_one_key_until_it_copies(missing, "Unknown topic");
 }
@@ -130,9 +128,7 @@ fn an_output_for_a_missing_topic_blocks_only_its_key(guarantee: Guarantee) {
 /// The opposite case: no output is to blame, so none may fail.
 fn batches_above_the_topics_limit_fail_no_message(guarantee: Guarantee) {
     let settings = [("max.message.bytes", "20000")];
-    let Some(flow) = Flow::with_output_settings("batch-limit", guarantee, &settings) else {
-        return;
-    };
+    let flow = Flow::with_output_settings("batch-limit", guarantee, &settings);
     let mut filler = Filler::new(&flow.stage, PARTITIONS, KEYS);
     for _ in 0..KEYS * MESSAGES_PER_KEY {
         filler.send();
@@ -149,7 +145,7 @@ fn batches_above_the_topics_limit_fail_no_message(guarantee: Guarantee) {
 
 /// A topic's limit applies after compression. The last text has the key of the refused output.
 fn an_incompressible_output_fails_no_larger_text(guarantee: Guarantee) {
-    let Some(flow) = Flow::with_output_settings("lz4", guarantee, &[SMALL_LIMIT]) else { return };
+    let flow = Flow::with_output_settings("lz4", guarantee, &[SMALL_LIMIT]);
     let producer = flow.stage.broker.producer();
     for key in (0..16).chain([0]) {
         producer.send(Record::to(&flow.stage.broker.topic).partition(0).key(&[key])).unwrap();
@@ -178,7 +174,7 @@ fn an_incompressible_output_fails_no_larger_text(guarantee: Guarantee) {
 /// Old outputs with ascending timestamps share a batch with fresh ones. None has a key.
 fn outputs_that_are_too_old_fail_no_newer_one(guarantee: Guarantee) {
     let settings = [("message.timestamp.before.max.ms", "3600000")];
-    let Some(flow) = Flow::with_output_settings("past", guarantee, &settings) else { return };
+    let flow = Flow::with_output_settings("past", guarantee, &settings);
     flow.stage.broker.fill(0, 0..200);
     let topic = flow.outputs.topic.clone();
     let listener = listen::handler(move |message: &Message| {

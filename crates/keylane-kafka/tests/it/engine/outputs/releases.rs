@@ -13,14 +13,10 @@ fn warns(consumer: &Consumer) -> bool {
 
 /// The broker starts as 4.2, and `KEYLANE_KAFKA_UPGRADE` restarts it as 4.4.0.
 #[test]
+#[ignore = "needs KEYLANE_KAFKA_UPGRADE"]
 fn an_upgrade_to_4_4_is_reported_and_new_members_are_refused() {
-    let Ok(upgrade) = std::env::var("KEYLANE_KAFKA_UPGRADE") else {
-        keylane_harness::skipped!(
-            "needs KEYLANE_KAFKA_UPGRADE, a command that upgrades the broker"
-        );
-        return;
-    };
-    let Some(flow) = Flow::new("upgraded", Guarantee::ExactlyOnce) else { return };
+    let upgrade = keylane_harness::required("KEYLANE_KAFKA_UPGRADE");
+    let flow = Flow::new("upgraded", Guarantee::ExactlyOnce);
     let mut filler = Filler::new(&flow.stage, PARTITIONS, KEYS);
     let mut copy_more = || {
         for _ in 0..KEYS {

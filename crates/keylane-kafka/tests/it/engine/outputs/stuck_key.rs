@@ -62,8 +62,9 @@ fn expect_outputs(reader: &mut Member, expected: usize) {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_failing_key_delays_no_other_output_and_a_restart_repeats_nothing() {
-    let Some(flow) = Flow::new("stuck-key", Guarantee::ExactlyOnce) else { return };
+    let flow = Flow::new("stuck-key", Guarantee::ExactlyOnce);
     flow.fill(1, 0..50_000);
     let (first, _) = flow.start("a", true, true);
     expect_outputs(&mut Member::new(flow.output_reader()), 45_000);
@@ -75,8 +76,9 @@ fn a_failing_key_delays_no_other_output_and_a_restart_repeats_nothing() {
 }
 
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn a_changed_routing_function_waits_until_a_seek_accepts_the_duplicates() {
-    let Some(flow) = Flow::new("rerouted", Guarantee::ExactlyOnce) else { return };
+    let flow = Flow::new("rerouted", Guarantee::ExactlyOnce);
     let start = |moved: u64, is_stuck: bool| {
         let topic = flow.outputs.topic.clone();
         let listener = listen::handler(move |message: &Message| {
@@ -112,11 +114,11 @@ fn a_changed_routing_function_waits_until_a_seek_accepts_the_duplicates() {
 
 /// The stuck keys exceed the room in the commit metadata, on which only transactions depend.
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn thousands_of_refused_outputs_delay_no_other_output_at_least_once() {
     const KEYS: u32 = 30_000;
     let settings = [("cleanup.policy", "compact")];
     let flow = Flow::with_output_settings("many-refused", Guarantee::AtLeastOnce, &settings);
-    let Some(flow) = flow else { return };
     let sent = flow.stage.broker.producer().send_all(|bulk| {
         for number in (0..KEYS).map(|number| number.to_string()) {
             let record = Record::to(&flow.stage.broker.topic).partition(0).key(number.as_bytes());
