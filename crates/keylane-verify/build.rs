@@ -5,8 +5,8 @@
 //! 2. The files in `inside` are overlaid on the copy, one folder per feature. A file replaces the
 //!    engine's file of the same path. Any other file becomes a child of its folder's module, and so
 //!    can access that module's private items.
-//! 3. The patches in those folders' `edits.txt` and the planted faults in `faults.txt` are applied.
-//!    The build fails unless each patch matches exactly once.
+//! 3. The patches in those folders' `edits.txt` are applied, and with the feature `faults`, the
+//!    planted faults in `faults.txt`. The build fails unless each patch matches exactly once.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -33,7 +33,7 @@ fn main() {
 
     let engine = out.join("engine");
     drop(fs::remove_dir_all(&engine));
-    copy(&source, &engine, &open);
+    copy(&source, &engine);
     for feature in ["models", "time", "sim", "always"] {
         if feature == "always" || has(feature) {
             lay_over(&here.join("inside").join(feature), &engine);
@@ -44,14 +44,9 @@ fn main() {
         edits.iter().for_each(|edit| apply(edit, &engine));
     }
     let (faults, edits) = read_edits(&here.join("faults.txt"));
-    // Without the `faults` feature, apply the patches to a scratch copy. That way, a patch that no
-    // longer matches fails every build.
-    let patched = if has("faults") { engine.clone() } else { out.join("scratch") };
-    if patched != engine {
-        drop(fs::remove_dir_all(&patched));
-        copy(&engine, &patched, &str::to_owned);
+    if has("faults") {
+        edits.iter().for_each(|edit| apply(edit, &engine));
     }
-    edits.iter().for_each(|edit| apply(edit, &patched));
     write(&out.join("faults.rs"), &list(&faults));
     let root = engine.join("lib.rs");
     // A file that is passed to `include!` cannot have inner attributes or inner doc comments.
@@ -87,10 +82,10 @@ fn files(folder: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-fn copy(from: &Path, to: &Path, change: &dyn Fn(&str) -> String) {
+fn copy(from: &Path, to: &Path) {
     for path in files(from) {
         let place = path.strip_prefix(from).expect("it is below");
-        write(&to.join(place), &change(&read(&path)));
+        write(&to.join(place), &open(&read(&path)));
     }
 }
 

@@ -9,7 +9,7 @@ use std::process::Command;
 use clap::Args;
 
 use crate::outcome::{EXIT_STATUS, Ended};
-use crate::sim::{finish, program};
+use crate::sim::{finish, with_features};
 
 /// Plants each known fault in the engine and checks that the simulator finds it
 #[derive(Debug, Args)]
@@ -32,7 +32,7 @@ pub(crate) fn run(flags: &FaultsFlags) -> Ended {
 }
 
 pub(crate) fn command(flags: &FaultsFlags) -> Command {
-    let mut command = program("sim");
+    let mut command = with_features("sim", "faults");
     command.args(["--find-faults", "--seed", &flags.seed.to_string()]);
     command.args(["--seeds", &flags.seeds.to_string()]);
     if let Some(only) = &flags.only {

@@ -137,11 +137,15 @@ pub(crate) fn check_downstream(seeds: u64, name: &str, baseline: Baseline) -> En
 
 /// Returns a `cargo run` command for one of the simulator's programs. Further arguments go to that
 /// program.
-pub(crate) fn program(name: &str) -> Command {
+fn program(name: &str) -> Command {
+    with_features(name, "")
+}
+
+/// Like [`program`], for a build with these Cargo features.
+pub(crate) fn with_features(name: &str, features: &str) -> Command {
     let mut command =
         cargo(&["run", "--quiet", "-p", "keylane-verify", "--bin", name, "--profile", "sim"]);
-    // One build serves all runs: planted faults are inactive unless one is named.
-    command.args(["--features", "faults", "--"]);
+    command.args(["--features", features, "--"]);
     command
 }
 

@@ -37,15 +37,21 @@ pub(super) fn tidy(_: Depth) -> Ended<Done> {
 }
 
 pub(super) fn clippy(_: Depth) -> Ended<Done> {
-    // Enable the non-default features too. The models are linted separately, because they replace
-    // the locks with loom's.
-    let checked = "keylane-verify/faults,benches/kafka,example-bank/kafka";
-    let tasks = "xtask-engine/kafka,xtask-engine/rocketmq,xtask-engine/watch";
-    let features = format!("{checked},{tasks}");
-    let all = ["clippy", "--workspace", "--all-targets", "--features", &features];
-    must_pass(cargo(&[&all[..], &["--locked", "--", "-Dwarnings"]].concat()))?;
-    let models = ["--no-default-features", "--features", "models", "--locked", "--", "-Dwarnings"];
-    must_pass(cargo(&[&["clippy", "-p", "keylane-verify"], &models[..]].concat()))?;
+    // Enable the non-default features too.
+    let features = "benches/kafka,example-bank/kafka,xtask-engine/kafka,xtask-engine/rocketmq,\
+                    xtask-engine/watch";
+    let all = ["clippy", "--workspace", "--all-targets", "--features", features];
+    must_pass(cargo(&[&all[..], &["--locked", "--", "-Dwarnings"]].concat())).map(|()| Done::Passed)
+}
+
+/// Lints the engine's copy with its planted faults, which fails if a patch no longer applies. The
+/// models are linted separately, because they replace the locks with loom's.
+pub(super) fn patches(_: Depth) -> Ended<Done> {
+    for features in ["sim,faults", "models"] {
+        let copy =
+            ["clippy", "-p", "keylane-verify", "--no-default-features", "--features", features];
+        must_pass(cargo(&[&copy[..], &["--locked", "--", "-Dwarnings"]].concat()))?;
+    }
     Ok(Done::Passed)
 }
 

@@ -15,7 +15,7 @@ const ALL: Stages = AllBut("");
 const NONE: Stages = Only("");
 
 /// The stages that read the whole repository, and so are affected by every file.
-const ALWAYS: &str = "format,tidy,clippy,docs,test,compat,scenarios,systems";
+const ALWAYS: &str = "format,tidy,clippy,patches,docs,test,compat,scenarios,systems";
 const SIMULATOR: Stages = Only("sim,flow,saturation,planted,loom,instructions,fresh-seeds");
 const LAB: Stages = Only("narrow,lab-sample,workloads,handover,degraded");
 /// The stages affected by the service and the command. They include the simulator, which compiles
