@@ -6,16 +6,15 @@
 pub(crate) mod concurrency;
 mod traffic;
 
-use std::sync::Arc;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use keylane_lab_member::{Call, FAIL, Listener, Program, RECOVER};
 use xtask::brokers::Broker;
 use xtask::outcome::{Ended, Failure};
 
 use crate::brokers::{Brokers, Placement, Route, unique_name};
-use crate::judge::{Evidence, Verdict};
+use crate::judge::{Evidence, Verdict, lost_outputs};
 use crate::links::{Link, Relay};
 use crate::members::{Client, Group, Launcher, Pace, Setup};
 pub(crate) use traffic::{Keys, QUEUES, Stream, Traffic};
@@ -121,7 +120,7 @@ impl Scenario {
         }
         let mut relay = None;
         if !self.distance.is_zero() {
-            let link: Arc<Link> = Link::unlimited(self.distance);
+            let link = Link::unlimited(self.distance);
             let started = Relay::start(brokers.kind(), &brokers.servers(Route::Direct), &link);
             relay = Some(started.map_err(|error| Failure::other("start a relay", error))?);
         }
@@ -140,19 +139,30 @@ impl Scenario {
         let takeover = if self.steps.contains(&Step::Kill) { TAKEOVER } else { Duration::ZERO };
         let patience = PATIENCE + takeover + 2 * self.program.work.call;
         group.wait_for(&stream.topics().ends(), patience)?;
-        let mut outputs = None;
-        if self.program.listener == Listener::Outputs {
-            // A stop stores the outputs of all finished calls.
-            while let Some(member) = group.oldest() {
-                group.stop(member)?;
-            }
-            let stored = brokers.read(&group.program().output_topic)?;
-            outputs = Some(stored.iter().filter_map(|payload| Call::parse(payload)).collect());
+        if group.wait_for_stops()? > 0 {
+            return Err(Failure::Broken("a member's stop ended with an error".to_owned()));
         }
+        let has_outputs = self.program.listener == Listener::Outputs;
+        let outputs = has_outputs.then(|| read_outputs(brokers, &group, patience)).transpose()?;
         let calls = group.take_reports().into_iter().flat_map(|report| report.calls).collect();
         let sent_us = &stream.topics().sent_us();
         let poison_offset = self.program.work.poison_offset;
         Ok(Evidence { sent_us, poison_offset, calls, outputs }.judge())
+    }
+}
+
+/// Returns the stored outputs once every successful call has one, or after the time `patience`. The
+/// outputs that a killed member had not stored appear only when its successor repeats their calls.
+fn read_outputs(brokers: &dyn Brokers, group: &Group<'_>, patience: Duration) -> Ended<Vec<Call>> {
+    let start = Instant::now();
+    loop {
+        let stored = brokers.read(&group.program().output_topic)?;
+        let outputs: Vec<_> = stored.iter().filter_map(|payload| Call::parse(payload)).collect();
+        let calls: Vec<_> = group.reports().flat_map(|report| report.calls.clone()).collect();
+        if lost_outputs(&calls, &outputs) == 0 || start.elapsed() > patience {
+            return Ok(outputs);
+        }
+        thread::sleep(Duration::from_secs(2));
     }
 }
 

@@ -72,6 +72,13 @@ fn messages<'a>(calls: impl Iterator<Item = &'a Call>) -> Vec<(u32, u64)> {
     messages
 }
 
+/// Counts the messages with a successful call but no output.
+pub(crate) fn lost_outputs(calls: &[Call], outputs: &[Call]) -> usize {
+    let stored = messages(outputs.iter());
+    let succeeded = messages(calls.iter().filter(|call| call.end == End::Done));
+    succeeded.iter().filter(|message| stored.binary_search(message).is_err()).count()
+}
+
 impl Faults {
     pub(crate) fn among(mut calls: Vec<Call>) -> Self {
         let mut faults = Self::default();
@@ -109,9 +116,8 @@ impl Faults {
 
 impl Evidence<'_> {
     pub(crate) fn judge(mut self) -> Verdict {
-        let with_end = |end| messages(self.calls.iter().filter(|call| call.end == end));
         let finished = messages(self.calls.iter().filter(|call| !call.has_failed())).len();
-        let mut letters = with_end(End::DeadLetter);
+        let mut letters = messages(self.calls.iter().filter(|call| call.end == End::DeadLetter));
         letters.retain(|(_, offset)| Some(*offset) != self.poison_offset);
         let first_us = self.calls.iter().map(|call| call.start_us).min().unwrap_or_default();
         let last_us = self.calls.iter().map(|call| call.end_us).max().unwrap_or_default();
@@ -122,9 +128,7 @@ impl Evidence<'_> {
             ..Verdict::default()
         };
         if let Some(mut outputs) = self.outputs.take() {
-            let stored = messages(outputs.iter());
-            let is_lost = |message: &&(u32, u64)| stored.binary_search(message).is_err();
-            verdict.lost_outputs = with_end(End::Done).iter().filter(is_lost).count();
+            verdict.lost_outputs = lost_outputs(&self.calls, &outputs);
             for (position, output) in (0..).zip(&mut outputs) {
                 (output.start_us, output.end_us) = (position, position);
             }

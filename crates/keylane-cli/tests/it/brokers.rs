@@ -1,4 +1,4 @@
-//! The commands on the brokers in `KEYLANE_KAFKA` and `KEYLANE_ROCKETMQ`; skipped without them.
+//! The commands on the brokers in `KEYLANE_KAFKA` and `KEYLANE_ROCKETMQ`.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

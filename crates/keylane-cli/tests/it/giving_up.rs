@@ -1,5 +1,5 @@
-//! When a service gives up on messages, and `keylane lift-budget`. The tests of the brokers in
-//! `KEYLANE_KAFKA` and `KEYLANE_ROCKETMQ` are skipped without them.
+//! When a service gives up on messages, and `keylane lift-budget`. Some tests need the brokers in
+//! `KEYLANE_KAFKA` and `KEYLANE_ROCKETMQ`.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};

@@ -1,5 +1,4 @@
-//! A service's settings, check and seek on the brokers in `KEYLANE_KAFKA` and `KEYLANE_ROCKETMQ`;
-//! skipped without them.
+//! A service's settings, check and seek on the brokers in `KEYLANE_KAFKA` and `KEYLANE_ROCKETMQ`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

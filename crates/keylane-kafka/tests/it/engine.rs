@@ -1,6 +1,5 @@
 //! Runs the engine and the test kit's checkers on a real broker, and checks every guarantee while
-//! members, brokers and topics change under load. `KEYLANE_KAFKA=host:port` names the broker;
-//! without it, every test reports that it is skipped.
+//! members, brokers and topics change under load. `KEYLANE_KAFKA=host:port` names the broker.
 //!
 //! | file | what happens under load |
 //! | --- | --- |

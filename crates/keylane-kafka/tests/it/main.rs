@@ -1,8 +1,8 @@
 //! The source, the sink and the producer against librdkafka's mock cluster, in this process.
 //!
 //! What the mock cannot do (aborted transactions, compaction, added partitions) is tested in
-//! `real_broker.rs`, and with the engine in `engine.rs`. Both need a broker, and report that they
-//! are skipped without one. So do `tls.rs` and `login.rs`, which also need the feature `tls`.
+//! `real_broker.rs`, and with the engine in `engine.rs`. Both need a broker, so `cargo test`
+//! ignores them, and also `tls.rs` and `login.rs`, which need the feature `tls`.
 //! `cargo xtask integration kafka` starts a broker and runs everything.
 
 #![expect(clippy::unwrap_used, reason = "helpers of tests")]

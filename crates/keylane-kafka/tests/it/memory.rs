@@ -158,9 +158,10 @@ fn a_large_transaction_is_read_in_bounded_memory() {
 
 /// As in a network outage, a frozen consumer does not see the backlog grow.
 #[test]
+#[ignore = "needs KEYLANE_KAFKA"]
 fn the_backlog_of_an_outage_is_read_in_bounded_memory() {
     if !is_deep() {
-        return;
+        return keylane_harness::skipped!("KEYLANE_DEEP is not 1");
     }
     let broker = Broker::with_topic("outage", 64, &[]);
     let producer = KafkaProducer::builder(&broker.servers).set("compression.type", "zstd");

@@ -1,5 +1,5 @@
 //! Tests that need a real broker: transactions, compaction, retention, new partitions and group
-//! rules. `KEYLANE_KAFKA=host:port` names it; without it, every test reports that it is skipped.
+//! rules. `KEYLANE_KAFKA=host:port` names it.
 
 use std::future::Future;
 use std::pin::pin;

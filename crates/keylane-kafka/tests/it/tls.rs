@@ -1,6 +1,5 @@
 //! Connections through TLS, with a self-signed broker certificate. In addition to `KEYLANE_KAFKA`,
 //! `KEYLANE_KAFKA_TLS=host:port` names the listener, and `KEYLANE_KAFKA_CA` the certificate file.
-//! Without them, every test that needs them reports that it is skipped.
 
 use std::time::{Duration, Instant};
 

@@ -1,8 +1,7 @@
 //! Runs Apache's programs as child processes of one test: a name server, brokers that can be killed
 //! and have a short lock lease, `mqadmin`, and Java group members.
 //!
-//! They need Java and Maven. If those are missing, or `KEYLANE_ROCKETMQ` is not set, the tests
-//! report that they are skipped. With `CI=true`, a missing tool fails the test.
+//! They need Java and Maven.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -229,7 +229,7 @@ mod in_process {
 mod real_broker {
     use super::*;
 
-    /// The fixture for a real broker. If none is configured, each test reports that it is skipped.
+    /// The fixture for a real broker.
     struct RealBroker {
         real: Real,
         other: Option<Other>,

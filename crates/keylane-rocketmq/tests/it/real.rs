@@ -1,6 +1,6 @@
 //! Tests against Apache's own name server and broker, for what the in-process ones cannot prove.
 //!
-//! - `KEYLANE_ROCKETMQ=host:port` names a name server. Without it, every test is skipped.
+//! - `KEYLANE_ROCKETMQ=host:port` names a name server.
 //! - `KEYLANE_ROCKETMQ_VERSION` is its version, by default 5.3.3.
 //! - `KEYLANE_ROCKETMQ_KEYS` has an administrator's keys as `access:secret`, if they are required.
 //! - `KEYLANE_ROCKETMQ_CA` names the CA of the servers' certificates, if TLS is required.

@@ -1,4 +1,4 @@
-//! The status page in headless Chromium; skipped without `KEYLANE_CHROMIUM`.
+//! The status page in headless Chromium, which `KEYLANE_CHROMIUM` names.
 //!
 //! `cargo xtask ci --only browser` runs it, and leaves screenshots in `target/tmp/status-page`.
 #![expect(clippy::unwrap_used, reason = "tests")]

@@ -1,4 +1,4 @@
-//! Forwarding from the brokers in `KEYLANE_KAFKA` and `KEYLANE_ROCKETMQ`; skipped without them.
+//! Forwarding from the brokers in `KEYLANE_KAFKA` and `KEYLANE_ROCKETMQ`.
 
 mod kafka_replies;
 

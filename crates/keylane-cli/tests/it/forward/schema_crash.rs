@@ -1,5 +1,5 @@
 //! Avro from the brokers in `KEYLANE_KAFKA` and `KEYLANE_ROCKETMQ`, with a kill during an outage of
-//! the registry; skipped without them. The takeover after the kill takes up to a minute.
+//! the registry. The takeover after the kill takes up to a minute.
 
 use std::collections::BTreeMap;
 use std::fs::File;

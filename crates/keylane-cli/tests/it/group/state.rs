@@ -1,5 +1,5 @@
 //! A group of processes with a state topic, on the brokers in `KEYLANE_KAFKA` and
-//! `KEYLANE_ROCKETMQ`; skipped without them. With `KEYLANE_ROCKETMQ_PROXY`, members and the command
+//! `KEYLANE_ROCKETMQ`. With `KEYLANE_ROCKETMQ_PROXY`, members and the command
 //! go through that proxy.
 #![expect(clippy::print_stderr, reason = "the tests print what they have measured")]
 

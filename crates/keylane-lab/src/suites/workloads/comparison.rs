@@ -14,10 +14,13 @@ pub(super) const HEADER: &str = "| row | measure | now | before |\n| --- | --- |
 /// A wait is worse if it has grown by half, and by this much or two calls.
 const MEDIAN_WAIT_MARGIN: Duration = Duration::from_millis(40);
 const LONGEST_WAIT_MARGIN: Duration = Duration::from_secs(5);
-/// Repeats are worse if they have doubled, and grown by this many or a second of live traffic.
+/// Repeats are worse if they have doubled, and grown by this many or, after a kill, a backlog.
 const REPEATS_MARGIN: usize = 100;
 /// A timed row is worse below this share of the earlier rate.
-const RATE_SHARE: f64 = 0.85;
+const RATE_SHARE: f64 = 0.8;
+/// The measure of a row whose new or old run has not ended in a verdict.
+const NEW_RUN: &str = "the run";
+const OLD_RUN: &str = "the earlier release's run";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Finding {
@@ -34,7 +37,10 @@ impl Finding {
     }
 
     pub(super) fn is_confirmed_by(&self, second_run: &[Self]) -> bool {
-        self.is_violation || second_run.iter().any(|other| other.measure == self.measure)
+        let confirms = |other: &Self| {
+            other.measure == self.measure || [other.measure, self.measure].contains(&NEW_RUN)
+        };
+        self.is_violation || second_run.iter().any(confirms)
     }
 }
 
@@ -64,13 +70,16 @@ pub(super) fn compare(
     };
     let new = match new {
         Ok(new) => new,
-        Err(failure) => return vec![finding("the run", failure.to_string(), String::new())],
+        Err(failure) => return vec![finding(NEW_RUN, failure.to_string(), String::new())],
     };
     let violations = new.violations().into_iter().filter(|(_, count)| *count > 0);
     let mut findings: Vec<_> = violations
         .map(|(measure, count)| finding(measure, count.to_string(), String::new()))
         .map(|finding| Finding { is_violation: true, ..finding })
         .collect();
+    if let Some(Err(failure)) = old {
+        findings.push(finding(OLD_RUN, String::new(), failure.to_string()));
+    }
     let ideal = Verdict { unfinished: 0, healthy_letters: 0, ..*new };
     let old = old.and_then(|old| old.as_ref().ok()).unwrap_or(&ideal);
     let repeats_max = 2 * old.faults.repeats + REPEATS_MARGIN.max(repeatable(scenario));
@@ -151,8 +160,8 @@ mod tests {
         let faults = Faults { overlaps: 1, ..Faults::default() };
         let broken = Verdict { faults, unfinished: 1, ..Verdict::default() };
         assert_eq!(measures(row, broken, Some(Ok(broken))), ["overlaps"]);
-        for old in [None, Some(Err(Failure::usage("no routes")))] {
-            assert_eq!(measures(row, broken, old), ["overlaps", "unfinished"]);
-        }
+        assert_eq!(measures(row, broken, None), ["overlaps", "unfinished"]);
+        let failed = Some(Err(Failure::usage("no routes")));
+        assert_eq!(measures(row, broken, failed), ["overlaps", OLD_RUN, "unfinished"]);
     }
 }

@@ -134,7 +134,7 @@ fn steps(incident: Incident) -> Vec<Step> {
         Incident::Calm | Incident::Poison => vec![Run(10)],
         Incident::Distant => vec![Run(20)],
         Incident::Deploy => vec![Run(2), Start, Burst, Run(6), Burst, Stop, Run(6)],
-        Incident::Killed => vec![Run(3), Burst, Kill, Start, Run(5)],
+        Incident::Killed => vec![Run(3), Burst, Kill, Burst, Start, Run(5)],
         Incident::Outage => vec![Run(2), Fail, Burst, Run(15), Recover, Run(3)],
     }
 }

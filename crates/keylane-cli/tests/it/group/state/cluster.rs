@@ -78,8 +78,7 @@ fn on_rocketmq(servers: &str, topic: &str, queues: u32) -> (Producer, Vec<QueueI
 }
 
 impl Cluster {
-    /// Creates a cluster, or returns `None` without a broker. On RocketMQ, each broker gets
-    /// `queues` queues.
+    /// Creates a cluster. On RocketMQ, each broker gets `queues` queues.
     pub(super) fn create(variable: &str, queues: u32) -> Self {
         let ((servers, topic), is_kafka) = (broker(variable), variable == KAFKA);
         let create = if is_kafka { on_kafka } else { on_rocketmq };
