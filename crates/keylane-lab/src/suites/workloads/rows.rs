@@ -69,7 +69,7 @@ enum Incident {
     Killed,
     /// All calls fail for 15 s, under the guide's failure policy.
     Outage,
-    /// Each queue's second message always fails, and the policy gives up after 3 s.
+    /// Each queue's first message always fails, and the policy gives up after 3 s.
     Poison,
     /// The broker is 100 ms away.
     Distant,
@@ -113,7 +113,7 @@ fn scenario([arrival, keys, listener, call, incident]: Choice) -> Scenario {
         Incident::Poison => Some(Duration::from_secs(3)),
         _ => None,
     };
-    let work = Work { call, poison_offset: is_poison.then_some(1), ..Work::default() };
+    let work = Work { call, poison_offset: is_poison.then_some(0), ..Work::default() };
     let mut steps = steps(incident);
     if arrival != Arrival::Backlog || !call.is_zero() {
         steps.retain(|step| *step != Burst);
