@@ -55,7 +55,8 @@ fn run_unpublished() -> Ended {
     packages.retain(|package| !workspace_default_members.contains(&package.id));
     let filters: Vec<_> = packages.iter().map(|it| format!("package(={})", it.name)).collect();
     nextest::run(nextest::workspace(&["-E", &filters.join(" | ")])?)?;
-    must_pass_or_quote(cargo(&["test", "--workspace", "--doc"]))
+    // `--doc` overrides `doctest = false`, and the engine's examples do not compile in its copy.
+    must_pass_or_quote(cargo(&["test", "--workspace", "--doc", "--exclude", "keylane-verify"]))
 }
 
 /// Runs the tests that have a long form and belong to no other stage.
