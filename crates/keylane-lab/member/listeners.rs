@@ -3,16 +3,15 @@
 use std::slice::from_ref;
 
 use keylane::source::Output;
-use keylane::{
-    BatchOutcome, BoxError, Consumer, ConsumerBuilder, Message, OrderlyStatus, Outcome, listen,
-};
+use keylane::{BatchOutcome, BoxError, Consumer, Message, OrderlyStatus, Outcome, listen};
 use keylane_lab_member::Listener;
 use tokio::runtime::Runtime;
 
 use crate::downstream::Downstream;
+use crate::release::Builder;
 
 pub(crate) fn start(
-    builder: ConsumerBuilder,
+    builder: Builder,
     downstream: &'static Downstream,
 ) -> Result<Consumer, BoxError> {
     let call = |message: &Message| downstream.call(from_ref(message)).map(|()| Outcome::Done);
@@ -38,7 +37,7 @@ pub(crate) fn start(
 }
 
 fn start_on_runtime(
-    builder: ConsumerBuilder,
+    builder: Builder,
     downstream: &'static Downstream,
 ) -> Result<Consumer, BoxError> {
     let runtime: &Runtime = Box::leak(Box::new(Runtime::new()?));

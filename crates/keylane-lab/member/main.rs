@@ -10,10 +10,11 @@ mod release;
 use keylane::kafka::KafkaSource;
 use keylane::rocketmq::{Config, RocketMqSource};
 use keylane::source::Source;
-use keylane::{BoxError, Consumer, ConsumerBuilder, Event, FailurePolicy, Tenants};
+use keylane::{BoxError, Consumer, Event, FailurePolicy, Tenants};
 use keylane_lab_member::{LOST, Listener, NOT_READY, Program, Protocol, READY, STARTED};
 
 use downstream::{Downstream, key_number, print};
+use release::Builder;
 
 const TENANTS: u64 = 100;
 
@@ -59,7 +60,7 @@ fn consume(downstream: &'static Downstream) -> Result<(), BoxError> {
 }
 
 /// Sets no timeout or limit that the program does not name, because the defaults are under test.
-fn configure(mut builder: ConsumerBuilder, program: &Program) -> ConsumerBuilder {
+fn configure(mut builder: Builder, program: &Program) -> Builder {
     if let Some(shards) = program.shards {
         builder = builder.shards(shards);
     }

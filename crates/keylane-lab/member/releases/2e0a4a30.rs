@@ -7,6 +7,8 @@ use keylane::source::Source;
 
 use crate::downstream::Downstream;
 
+pub(crate) type Builder = keylane::ConsumerBuilder<Box<dyn Source>>;
+
 pub(crate) fn serve(_: Box<dyn Source>, _: &Downstream) -> Result<(), BoxError> {
     Err("this release has no routes".into())
 }

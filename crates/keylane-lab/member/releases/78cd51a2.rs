@@ -7,6 +7,8 @@ use keylane::kafka::KafkaSourceBuilder;
 
 pub(crate) use routes::serve;
 
+pub(crate) type Builder = keylane::ConsumerBuilder;
+
 pub(crate) fn with_outputs(source: KafkaSourceBuilder) -> KafkaSourceBuilder {
     source.enable_outputs()
 }
