@@ -15,6 +15,9 @@ use keylane_source::{
     FetchLimits, HeadersBuilder, Message, MessageParts, Offset, QueueId, SeekTo, Source,
     SourceEvent,
 };
+// Only a benchmark uses it, but a development dependency cannot be optional.
+#[cfg(feature = "kafka")]
+use keylane_lab as _;
 
 pub use by_hand::by_hand;
 pub use traffic::TrafficTap;
@@ -62,6 +65,25 @@ pub fn topic_with_headers(queues: u32, messages: u64) -> MemoryTopic {
         });
         make(&blocks, queue, offset).with_headers(headers)
     })
+}
+
+/// Like [`topic`], but `encode` turns each key's number into the key.
+pub fn topic_with_keys(queues: u32, messages: u64, encode: fn(u64) -> Vec<u8>) -> MemoryTopic {
+    let blocks = blocks(KEYS);
+    let keys: Vec<Bytes> = (0..KEYS).map(|n| encode(n * 7_919 % KEYS).into()).collect();
+    MemoryTopic::generate("bench", queues, messages / u64::from(queues), move |queue, offset| {
+        let place = usize::try_from(offset.get() % KEYS).unwrap_or_default();
+        make(&blocks, queue, offset).with_key(keys[place].clone())
+    })
+}
+
+/// Returns the key that Debezium writes by default for a row with this id.
+pub fn debezium_key(id: u64) -> Vec<u8> {
+    let fields = r#"[{"type":"int32","optional":false,"default":0,"field":"id"}]"#;
+    let schema = format!(
+        r#"{{"type":"struct","fields":{fields},"optional":false,"name":"shop.public.orders.Key"}}"#
+    );
+    format!(r#"{{"schema":{schema},"payload":{{"id":{id}}}}}"#).into()
 }
 
 fn blocks(keys: u64) -> Vec<Bytes> {

@@ -27,7 +27,7 @@ jobs:
       matrix:
         rust: [pinned, stable]
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
       - uses: ./.github/actions/setup
@@ -55,7 +55,7 @@ jobs:
           - kafka-faults,kafka-recovery,kafka-chaos
           - rocketmq-5.3-secure,rocketmq-5.3-proxy
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
       - uses: ./.github/actions/setup

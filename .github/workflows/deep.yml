@@ -18,7 +18,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 180
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
       - uses: ./.github/actions/setup
@@ -29,7 +29,7 @@ jobs:
       - run: cargo xtask release --check
       - run: cargo xtask ci --only advisories
         if: ${{ !cancelled() }}
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         if: always()
         with:
           name: record-release-check
@@ -62,7 +62,7 @@ jobs:
         exclude:
           - { rust: stable, only: "instructions,oldest" }
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
       - uses: ./.github/actions/setup
@@ -75,7 +75,7 @@ jobs:
       - run: cargo xtask search --only "$STAGES"
         env:
           STAGES: ${{ matrix.only }}
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         if: always()
         with:
           name: record-${{ strategy.job-index }}

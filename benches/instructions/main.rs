@@ -21,10 +21,11 @@ use std::process::{Command, ExitCode};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use benches::{topic_of, topic_with_headers};
+use benches::{debezium_key, topic_of, topic_with_headers, topic_with_keys};
 use keylane_harness::memory::{MemorySource, MemoryTopic};
 use keylane_verify::parts::{Committing, Inline, Options, Tracking};
-use keylane_verify::{Message, Outcome, listen};
+use keylane_verify::{Message, Outcome, Ticket, listen};
+use parking_lot::Mutex;
 
 use self::tasks::{Tasks, yield_times};
 
@@ -48,14 +49,17 @@ type SetUp = fn() -> Run;
 
 /// All cases. The last [`DEEP`] cases are slow to set up in valgrind, so they run only with `--
 /// --deep`.
-const CASES: [(&str, SetUp); 27] = [
+const CASES: [(&str, SetUp); 30] = [
     ("router: from the source to the channels", || router(Options::None)),
     ("router, with Kafka's default order", || router(Options::KafkaOrder)),
+    ("router, with JSON keys", || encoded_keys(|n| format!(r#"{{"id":{n}}}"#).into())),
+    ("router, with Debezium's keys", || encoded_keys(debezium_key)),
     ("router, with route_by", || router(Options::RouteBy)),
     ("router, with a service's key and tenant", || router(Options::Tenants)),
     ("shard: from a channel to finished", || shard(Options::None)),
     ("shard, with breaker and timeout", || shard(Options::Breaker)),
     ("shard, with a key rate too", || shard(Options::KeyRate)),
+    ("shard, with tickets", tickets),
     ("async: ready at once", || futures(Options::None, 0)),
     ("async, with breaker and timeout", || futures(Options::Breaker, 0)),
     ("async, with a key rate too", || futures(Options::KeyRate, 0)),
@@ -99,6 +103,33 @@ fn engine_on(topic: &MemoryTopic, in_flight: Option<usize>, pull: usize, flow: O
 fn router(options: Options) -> Run {
     let mut engine = engine(4, 10_000, Some(1 << 20), PULL, options);
     Box::new(move || engine.pull_messages(COUNTED))
+}
+
+fn encoded_keys(encode: fn(u64) -> Vec<u8>) -> Run {
+    let topic = topic_with_keys(4, 2 * COUNTED, encode);
+    let mut engine = engine_on(&topic, Some(1 << 20), PULL, Options::KafkaOrder);
+    Box::new(move || engine.pull_messages(COUNTED))
+}
+
+/// Prepares a case that settles the open tickets after one call of each shard.
+fn tickets() -> Run {
+    let open = Arc::new(Mutex::new(Vec::new()));
+    let opened = Arc::clone(&open);
+    let listener = listen::each(move |_: &Message, context| {
+        let (ticket, deferred) = context.defer();
+        opened.lock().push(ticket);
+        Ok(deferred)
+    });
+    let source = topic_of(4, COUNTED, 10_000).source();
+    let mut engine = Inline::new(source, SHARDS, Some(1 << 20), PULL, Options::None, listener);
+    engine.pull_messages(COUNTED);
+    Box::new(move || {
+        let mut settled = 0;
+        while settled < COUNTED {
+            engine.handle(1);
+            settled += open.lock().drain(..).map(Ticket::done).map(|()| 1).sum::<u64>();
+        }
+    })
 }
 
 fn shard(flow: Options) -> Run {

@@ -1,13 +1,10 @@
 //! The RocketMQ source, on the mock broker of the adaptor's tests. The broker runs in the parent
 //! process.
 
+use keylane_harness::mock_rocketmq as broker;
 use keylane_rocketmq::{Config, KeyFrom, RocketMqSource};
 
 use super::{Filled, Result, Shape};
-
-#[expect(dead_code, clippy::unwrap_used, reason = "it can do more, and is made for tests")]
-#[path = "../../crates/keylane-rocketmq/tests/it/broker.rs"]
-mod broker;
 
 pub(super) fn fill(shape: Shape) -> Filled {
     let cluster = broker::Cluster::start(&["a"]);

@@ -101,7 +101,7 @@ groups:
           description: "Resume it, or see in its health which key the listener keeps postponing."
 
       - alert: KeylaneDegraded
-        expr: keylane_problems{kind=~"dead_letter|listener|spill|crash_isolation|rejections"} > 0
+        expr: keylane_problems{kind=~"dead_letter|listener|spill|crash_isolation|rejections|skipped_messages"} > 0
         for: 10m
         labels: {severity: page}
         annotations:

@@ -20,6 +20,18 @@ pub use maven::{decaton_peer, grpc_peer, jars, peers};
 pub use ports::free_ports;
 pub use rocketmq::{RocketmqJars, Secure, check_loopback, grpc_address};
 
+/// Fills Maven's cache for the usual brokers and RocketMQ's Java clients.
+///
+/// # Errors
+///
+/// Maven is missing, or a download has failed.
+pub fn prefetch() -> Result<(), String> {
+    let folder = target_folder().join("brokers/prefetched");
+    RocketmqJars::fetch(&folder.join("rocketmq"), RocketmqVersion::default().name(), false)?;
+    peers(Broker::Rocketmq)?;
+    kafka::fetch(&folder.join("kafka"))
+}
+
 /// The kind of broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Broker {
@@ -84,6 +96,8 @@ pub enum Access {
     Plain,
     /// Through TLS, with authentication.
     Secure,
+    /// Two brokers, directly.
+    Pair,
     /// Two brokers, through a proxy as in managed clusters, or directly.
     Proxy,
 }
@@ -187,6 +201,7 @@ impl Place {
             // Kafka always has listeners for every kind of access.
             (Broker::Kafka, _) | (_, Access::Plain) => return self,
             (_, Access::Secure) => "secure",
+            (_, Access::Pair) => "pair",
             (_, Access::Proxy) => "proxy",
         };
         let usual = self.folder.file_name().unwrap_or_default().to_string_lossy();

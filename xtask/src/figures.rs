@@ -15,6 +15,7 @@ mod page;
 mod round_trip;
 mod rows;
 mod tables;
+mod waiting;
 
 use clap::Args;
 use clap::builder::PossibleValuesParser;

@@ -31,6 +31,9 @@ pub(crate) struct IntegrationFlags {
     version: VersionFlag,
 }
 
+/// The lab's scenarios that are tests.
+const LAB: &str = "keylane-lab::it";
+
 /// Runs `cargo xtask integration`.
 pub(crate) fn run(flags: &IntegrationFlags) -> Ended {
     let brokers = flags.broker.map_or_else(|| vec![Broker::Kafka, Broker::Rocketmq], |b| vec![b]);
@@ -119,6 +122,19 @@ fn must_pass_at(mut tests: Command, depth: Depth) -> Ended {
 fn tests(package: &str, running: &Running) -> Ended<Command> {
     let mut tests = nextest::binary(&format!("{package}::it"))?;
     tests.env(variable(running), &running.address);
+    Ok(tests)
+}
+
+/// Like [`tests`], for the broker's adaptor and the lab. The lab starts further brokers of this
+/// place's version.
+fn tests_and_lab(running: &Running, place: &Place) -> Ended<Command> {
+    let adaptor = format!("keylane-{}::it", running.broker.name());
+    let version = match running.broker {
+        Broker::Kafka => place.kafka_version.name(),
+        Broker::Rocketmq => place.version.name(),
+    };
+    let mut tests = nextest::binaries(&[&adaptor, LAB])?;
+    tests.env(variable(running), &running.address).env(variable(running) + "_VERSION", version);
     Ok(tests)
 }
 

@@ -14,7 +14,6 @@ use crate::folders::{root, target_folder};
 use crate::outcome::{Ended, Failure};
 use crate::releases::{LATEST, is_in_history};
 
-const MEMBER_PACKAGE: &str = "keylane-lab-member";
 const MEMBER_SOURCE: &str = "crates/keylane-lab/member";
 const MEMBER: &str = "lab-member";
 
@@ -59,8 +58,7 @@ impl Lab {
         let folder =
             fs::create_dir_all(target_folder()).and_then(|()| TempDir::new_in(target_folder()));
         let folder = folder.map_err(|error| Failure::other("create a folder", error))?;
-        let mut build = cargo(&["build", "--locked", "--release"]);
-        build.args(["--package", "keylane-lab", "--package", MEMBER_PACKAGE]);
+        let mut build = cargo(&["build", "--locked", "--release", "--package", "keylane-lab"]);
         build.env("CARGO_TARGET_DIR", folder.path()).env("CARGO_BUILD_BUILD_DIR", target_folder());
         must_pass(build)?;
         let member = match &flags.release {
@@ -99,7 +97,7 @@ fn check_release(commit: &str) -> Ended {
 /// Builds this tree's member program on the crates of a release, and copies it into `folder`.
 fn build_member(commit: &str, folder: &Path) -> Ended<PathBuf> {
     let copy = WorkspaceCopy::of_commit(commit)?;
-    let package = copy.source().join("crates").join(MEMBER_PACKAGE);
+    let package = copy.source().join("crates").join(MEMBER);
     let add_package = || {
         fs::create_dir(&package)?;
         for entry in fs::read_dir(root().join(MEMBER_SOURCE))? {
@@ -108,10 +106,11 @@ fn build_member(commit: &str, folder: &Path) -> Ended<PathBuf> {
                 fs::copy(entry.path(), package.join(entry.file_name()))?;
             }
         }
+        fs::copy(release_file(commit).with_file_name("Cargo.toml.in"), package.join("Cargo.toml"))?;
         fs::copy(release_file(commit), package.join("release.rs"))
     };
     add_package().map_err(|error| Failure::other(package.display(), error))?;
-    copy.must_pass(cargo(&["build", "--release", "--package", MEMBER_PACKAGE]))?;
+    copy.must_pass(cargo(&["build", "--release", "--package", MEMBER]))?;
     let member = folder.join(commit);
     let copied = fs::copy(copy.programs().with_file_name("release").join(MEMBER), &member);
     copied.map(|_| member).map_err(|error| Failure::other("copy a member program", error))

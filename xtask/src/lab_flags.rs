@@ -42,6 +42,11 @@ pub enum Suite {
     /// Stalls and repeats behind a bad network or with one broker in trouble, compared with the
     /// broker's usual client
     Degraded,
+    /// How long messages wait for another topic's backlog or hanging calls, compared with the broker's
+    /// other ordered clients
+    Waiting,
+    /// The requests of a member without messages, compared with the broker's usual client
+    Idle,
 }
 
 /// The arguments of the lab's program.

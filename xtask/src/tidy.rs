@@ -12,7 +12,9 @@ use crate::folders::root;
 use crate::outcome::{Ended, Failure, say};
 
 mod habits;
+mod layers;
 mod links;
+mod methods;
 mod readme;
 mod rules;
 
@@ -40,16 +42,19 @@ pub(crate) fn run() -> Ended {
     let mut findings = Vec::new();
     let mut looked_at = 0;
     let mut habits = habits::Habits::default();
+    let mut methods = methods::Methods::default();
     let mut pages = BTreeMap::new();
+    let read = |path: &str| fs::read_to_string(root().join(path)).ok();
     for file in &files {
         // Skip binary files, and deleted files that Git still lists.
         let Ok(text) = fs::read_to_string(root().join(file)) else { continue };
         looked_at += 1;
         findings.extend(rules::check(file, &text));
+        findings.extend(layers::check(file, &text, &read));
         habits.count(file, &text);
+        methods.count(file, &text);
         if file == "README.md" {
-            findings
-                .extend(readme::check(&text, &|path| fs::read_to_string(root().join(path)).ok()));
+            findings.extend(readme::check(&text, &read));
         }
         if file.ends_with(".md") {
             pages.insert(file.as_str(), text);
@@ -58,6 +63,7 @@ pub(crate) fn run() -> Ended {
     let tested = fs::read_to_string(root().join(links::TESTED)).unwrap_or_default();
     findings.extend(links::check(&pages, &tested, &|path| root().join(path).exists()));
     findings.extend(habits.findings());
+    findings.extend(methods.finding());
     findings.iter().for_each(|finding| say(&finding.to_string()));
     match findings.len() {
         0 => {

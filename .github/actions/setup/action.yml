@@ -7,11 +7,11 @@ inputs:
 runs:
   using: composite
   steps:
-    - uses: actions/setup-java@v4
+    - uses: actions/setup-java@v6
       with:
         distribution: temurin
         java-version: 25
-    - uses: actions/setup-go@v5
+    - uses: actions/setup-go@v7
       with:
         go-version-file: xtask/src/integration/kafka/kfake/go.mod
         cache: false
@@ -23,7 +23,7 @@ runs:
       shell: bash
       env:
         NAME: ${{ inputs.cache }}
-    - uses: actions/cache@v4
+    - uses: actions/cache@v6
       with:
         path: |
           ~/.cargo/registry

@@ -20,6 +20,7 @@ documents! {
     kafka_logins "docs/kafka/logins.md"
     kafka_outputs "docs/kafka/outputs.md"
     listeners "docs/guide/listeners.md"
+    long_calls "docs/guide/long-calls.md"
     order "docs/guide/order.md"
     outputs "docs/guide/outputs.md"
     rocketmq_logins "docs/rocketmq/logins.md"

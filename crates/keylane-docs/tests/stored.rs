@@ -19,6 +19,7 @@ fn sample(name: &str) -> impl Iterator<Item = &'static str> {
     let lines = include_str!("samples/release-3.txt").lines();
     let lines = lines.chain(include_str!("samples/release-4.txt").lines());
     let lines = lines.chain(include_str!("samples/0.2.0.txt").lines());
+    let lines = lines.chain(include_str!("samples/0.3.0.txt").lines());
     lines.filter_map(move |line| line.strip_prefix(name)?.strip_prefix(' '))
 }
 
@@ -123,6 +124,46 @@ fn commit_metadata_under_a_default_order_skips_exactly_the_finished_messages() {
         script.set_default_order(Mixed(version));
         let expected: Vec<_> = (0..2_000).step_by(step).collect();
         assert_eq!(offsets_called(Consumer::builder(script.source())), expected, "{version}");
+    }
+}
+
+/// The changed functions differ at one unfinished message, so only the stored check can notice.
+#[test]
+fn commit_metadata_with_a_check_is_used_only_while_the_functions_give_the_same_results() {
+    let [keys, tenants] = ["checked-keys", "checked-tenants"].map(|name| sample(name).next());
+    for (changed_at, step) in [(None, 2), (Some(1_500), 1)] {
+        let is_changed = move |message: &Message| Some(message.offset().get()) == changed_at;
+        let expected: Vec<_> = (0..2_000).step_by(step).collect();
+
+        let key = move |message: &Message| {
+            Ok(if is_changed(message) { Some("1".into()) } else { message.key_bytes().cloned() })
+        };
+        let by_key = |builder| routed(builder, Some(7)).route_by(key);
+        assert_eq!(handled(keys.unwrap(), 2_000, 4, by_key), expected, "{changed_at:?}");
+
+        let tenant = move |message: &Message| {
+            let is_up = message.offset().get() % 2 == 1 || is_changed(message);
+            Ok(Some(if is_up { "up" } else { "down" }.into()))
+        };
+        let by_tenant = |builder: ConsumerBuilder| builder.tenants(Tenants::by(tenant).version(7));
+        assert_eq!(handled(tenants.unwrap(), 2_000, 1_000, by_tenant), expected, "{changed_at:?}");
+    }
+}
+
+/// The consumer that wrote the sample had the versions 7 and 9, and its topic had 3 and 5.
+#[test]
+fn commit_metadata_with_its_topics_versions_is_used_while_those_are_unchanged() {
+    let metadata = sample("topic-versions").next().unwrap();
+    for (route_version, order_version, step) in [(3, 5, 2), (4, 5, 1), (3, 6, 1)] {
+        let topics = vec![("orders".to_owned(), Some(route_version), order_version)];
+        let options =
+            |builder| routed(builder, Some(8)).order_by(10, |_, _| None).derived_routing(topics);
+        let expected: Vec<_> = (0..2_000).step_by(step).collect();
+        assert_eq!(
+            handled(metadata, 2_000, 4, options),
+            expected,
+            "{route_version} {order_version}"
+        );
     }
 }
 

@@ -24,10 +24,10 @@ use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use keylane_source::wrapper::{EmptySource, Wrapper};
 use keylane_source::{
-    Commit, Committed, DefaultOrder, EndOffset, Fetch, FetchLimits, Message, MessageTracer, Offset,
-    OutputSink, Position, QueueId, QueueInfo, QueueLocks, SeekTo, Source, SourceError, SourceEvent,
-    SourceInfo, SourceStatus, SourceWaker, Traffic, Transactions,
+    Commit, Committed, EndOffset, Fetch, FetchLimits, Message, Offset, Position, QueueId, SeekTo,
+    SourceError, SourceEvent, SourceWaker,
 };
 
 /// A scheduled message. Its payload is its number, as eight little-endian bytes.
@@ -55,6 +55,7 @@ pub struct Arrivals {
     answers: Vec<SourceEvent>,
     committed: Arc<AtomicU64>,
     thread: Arc<OnceLock<Thread>>,
+    empty: EmptySource,
 }
 
 #[derive(Debug, Default)]
@@ -79,6 +80,7 @@ impl Arrivals {
             answers: Vec::new(),
             committed: Arc::default(),
             thread: Arc::default(),
+            empty: EmptySource,
         }
     }
 
@@ -147,10 +149,18 @@ fn id(index: u32) -> QueueId {
     QueueId::new("arrivals", index)
 }
 
-impl Source for Arrivals {
-    fn prepare(&mut self, _: &keylane_source::Preparation) {}
+impl Wrapper for Arrivals {
+    type Inner = EmptySource;
 
-    fn poll(
+    fn inner(&self) -> &EmptySource {
+        &self.empty
+    }
+
+    fn inner_mut(&mut self) -> &mut EmptySource {
+        &mut self.empty
+    }
+
+    fn wrap_poll(
         &mut self,
         limits: FetchLimits,
         wait: Duration,
@@ -174,93 +184,53 @@ impl Source for Arrivals {
         Ok(())
     }
 
-    fn seek(&mut self, queue: QueueId, _to: SeekTo) {
+    fn wrap_seek(&mut self, queue: QueueId, _to: SeekTo) {
         self.queue(queue).is_paused = false;
     }
 
-    fn pause(&mut self, queue: QueueId) {
+    fn wrap_pause(&mut self, queue: QueueId) {
         self.queue(queue).is_paused = true;
     }
 
-    fn resume(&mut self, queue: QueueId) {
+    fn wrap_resume(&mut self, queue: QueueId) {
         self.queue(queue).is_paused = false;
     }
 
-    fn commit(&mut self, commit: Commit) {
+    fn wrap_commit(&mut self, commit: Commit) {
         let watermark = commit.watermark.get();
         let before = std::mem::replace(&mut self.queue(commit.queue).committed, watermark);
         self.committed.fetch_add(watermark - before, Ordering::AcqRel);
         self.answers.push(SourceEvent::commit_result(commit, Ok(())));
     }
 
-    fn look_up_committed(&mut self, queue: QueueId) {
+    fn wrap_look_up_committed(&mut self, queue: QueueId) {
         let committed = Committed::at(Position::ZERO.into());
         self.answers.push(SourceEvent::looked_up(queue, committed));
     }
 
-    fn settle_start(&mut self, queue: QueueId, _start: SeekTo) {
-        self.look_up_committed(queue);
+    fn wrap_settle_start(&mut self, queue: QueueId, _start: SeekTo) {
+        self.wrap_look_up_committed(queue);
     }
 
-    fn release(&mut self, _queue: QueueId) {}
-
-    fn waker(&self) -> SourceWaker {
+    fn wrap_waker(&self) -> SourceWaker {
         let thread = Arc::clone(&self.thread);
         SourceWaker::new(move || thread.get().into_iter().for_each(Thread::unpark))
     }
 
-    fn close(&mut self, _: Duration, events: &mut Vec<SourceEvent>) -> Result<(), SourceError> {
+    fn wrap_close(
+        &mut self,
+        _: Duration,
+        events: &mut Vec<SourceEvent>,
+    ) -> Result<(), SourceError> {
         events.append(&mut self.answers);
         Ok(())
-    }
-
-    fn info(&self) -> SourceInfo {
-        SourceInfo::default()
-    }
-
-    fn queue_info(&self, _: QueueId) -> QueueInfo {
-        QueueInfo::default()
-    }
-
-    fn default_order(&self) -> Option<Arc<dyn DefaultOrder>> {
-        None
-    }
-
-    fn confirm_end(&mut self) -> Result<bool, SourceError> {
-        Ok(true)
-    }
-
-    fn status(&self) -> SourceStatus {
-        SourceStatus::Working
-    }
-
-    fn revoke_time(&mut self, wanted: Duration) -> Duration {
-        wanted
-    }
-
-    fn traffic(&self) -> Traffic {
-        Traffic::default()
-    }
-
-    fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
-        None
-    }
-
-    fn transactions(&mut self) -> Option<&mut dyn Transactions> {
-        None
-    }
-
-    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
-        None
-    }
-
-    fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
-        None
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use keylane_source::Source;
+
     use super::*;
 
     #[test]
@@ -283,7 +253,7 @@ mod tests {
             let number = |message: Message| message.payload().unwrap()[0];
             fetched.flatten().map(number).collect::<Vec<_>>()
         };
-        assert_eq!(numbers(&mut source, 0), [], "the queues are assigned");
+        assert_eq!(numbers(&mut source, 0), [0; 0], "the queues are assigned");
         assert_eq!(
             (numbers(&mut source, 1), source.next_at()),
             (vec![0], Some(Duration::from_millis(2)))

@@ -2,20 +2,22 @@
 //!
 //! | module | provides | use it to |
 //! | --- | --- | --- |
-//! | [`members`] | group members as child processes | kill some of them |
 //! | [`process`] | a child process that ends with its test | stop, signal or kill a program |
+//! | [`frames`] | the frames of both brokers' protocols | send a raw request |
 //! | [`workload`] | seeded keys, sizes, work and faults | generate load |
 //! | [`memory`] | a fast in-memory source | measure throughput |
 //! | [`arrivals`] | a source with scheduled arrivals | measure latency |
-//! | [`faults`] | a fault-injecting proxy, a fault matrix, a health property | test an adaptor under network and broker faults |
+//! | `mock_rocketmq` | a name server and brokers in the test's process | test a client without Java |
 #![forbid(unsafe_code)]
 
 pub mod arrivals;
-pub mod faults;
+pub mod frames;
 #[doc(hidden)]
 pub mod logs;
-pub mod members;
 pub mod memory;
+#[cfg(feature = "mock-rocketmq")]
+#[doc(hidden)]
+pub mod mock_rocketmq;
 pub mod process;
 #[doc(hidden)]
 pub mod skip;

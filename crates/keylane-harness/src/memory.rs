@@ -11,11 +11,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use keylane_source::wrapper::{EmptySource, Wrapper};
 use keylane_source::{
-    Commit, Committed, DefaultOrder, Emptied, EndOffset, Fetch, FetchLimits, Message,
-    MessageTracer, Offset, OutputSink, Position, QueueId, QueueInfo, QueueLocks, ResetCause,
-    SeekTo, Source, SourceError, SourceEvent, SourceInfo, SourceStatus, SourceWaker, Traffic,
-    Transactions, Watermark,
+    Commit, Committed, Emptied, EndOffset, Fetch, FetchLimits, Message, Offset, Position, QueueId,
+    ResetCause, SeekTo, SourceError, SourceEvent, SourceWaker, Watermark,
 };
 use parking_lot::{Condvar, Mutex};
 
@@ -139,6 +138,7 @@ impl MemoryTopic {
             emptied: Emptied::default(),
             assigned: false,
             wakes: Arc::default(),
+            empty: EmptySource,
         }
     }
 
@@ -267,6 +267,7 @@ pub struct MemorySource {
     emptied: Emptied,
     assigned: bool,
     wakes: Arc<Wakes>,
+    empty: EmptySource,
 }
 
 /// The source's read state for one queue.
@@ -361,10 +362,18 @@ impl MemorySource {
     }
 }
 
-impl Source for MemorySource {
-    fn prepare(&mut self, _: &keylane_source::Preparation) {}
+impl Wrapper for MemorySource {
+    type Inner = EmptySource;
 
-    fn poll(
+    fn inner(&self) -> &EmptySource {
+        &self.empty
+    }
+
+    fn inner_mut(&mut self) -> &mut EmptySource {
+        &mut self.empty
+    }
+
+    fn wrap_poll(
         &mut self,
         limits: FetchLimits,
         wait: Duration,
@@ -381,7 +390,7 @@ impl Source for MemorySource {
         Ok(())
     }
 
-    fn seek(&mut self, queue: QueueId, to: SeekTo) {
+    fn wrap_seek(&mut self, queue: QueueId, to: SeekTo) {
         let Some(index) = self.index(queue) else { return };
         let stock = &self.topic.0.queues[index];
         let (begin, end) = (stock.offsets.start, stock.offsets.end);
@@ -405,20 +414,20 @@ impl Source for MemorySource {
         self.told.push(SourceEvent::reset(queue, cause));
     }
 
-    fn pause(&mut self, queue: QueueId) {
+    fn wrap_pause(&mut self, queue: QueueId) {
         if let Some(index) = self.index(queue) {
             self.cursors[index].paused = true;
         }
     }
 
-    fn resume(&mut self, queue: QueueId) {
+    fn wrap_resume(&mut self, queue: QueueId) {
         if let Some(index) = self.index(queue) {
             self.cursors[index].paused = false;
             self.line_up(index);
         }
     }
 
-    fn commit(&mut self, commit: Commit) {
+    fn wrap_commit(&mut self, commit: Commit) {
         let result = match self.topic.stock(commit.queue) {
             Some(stock) => {
                 stock.committed.store(commit.watermark.get(), Ordering::Release);
@@ -432,12 +441,12 @@ impl Source for MemorySource {
         self.told.push(SourceEvent::commit_result(commit, result));
     }
 
-    fn look_up_committed(&mut self, queue: QueueId) {
+    fn wrap_look_up_committed(&mut self, queue: QueueId) {
         let committed = self.topic.committed(queue).map_or(Committed::None, Committed::at);
         self.told.push(SourceEvent::looked_up(queue, committed));
     }
 
-    fn settle_start(&mut self, queue: QueueId, start: SeekTo) {
+    fn wrap_settle_start(&mut self, queue: QueueId, start: SeekTo) {
         let stocks = &self.topic.0.queues;
         let is_new = stocks.iter().all(|stock| stock.committed().is_none());
         let start = if is_new { start } else { SeekTo::Earliest };
@@ -445,17 +454,17 @@ impl Source for MemorySource {
             let offset = stock.locate(self.topic.0.generator.as_deref(), start);
             stock.committed.store(offset, Ordering::Release);
         }
-        self.look_up_committed(queue);
+        self.wrap_look_up_committed(queue);
     }
 
-    fn release(&mut self, queue: QueueId) {
+    fn wrap_release(&mut self, queue: QueueId) {
         if let Some(index) = self.index(queue) {
             self.cursors[index] =
                 Cursor { in_line: self.cursors[index].in_line, ..Cursor::default() };
         }
     }
 
-    fn waker(&self) -> SourceWaker {
+    fn wrap_waker(&self) -> SourceWaker {
         let wakes = Arc::clone(&self.wakes);
         SourceWaker::new(move || {
             *wakes.woken.lock() = true;
@@ -463,11 +472,11 @@ impl Source for MemorySource {
         })
     }
 
-    fn recycle(&mut self, emptied: Vec<Message>) {
+    fn wrap_recycle(&mut self, emptied: Vec<Message>) {
         self.emptied.put(emptied);
     }
 
-    fn close(
+    fn wrap_close(
         &mut self,
         _timeout: Duration,
         events: &mut Vec<SourceEvent>,
@@ -475,50 +484,6 @@ impl Source for MemorySource {
         events.append(&mut self.told);
         self.ready.clear();
         Ok(())
-    }
-
-    fn info(&self) -> SourceInfo {
-        SourceInfo::default()
-    }
-
-    fn queue_info(&self, _: QueueId) -> QueueInfo {
-        QueueInfo::default()
-    }
-
-    fn default_order(&self) -> Option<Arc<dyn DefaultOrder>> {
-        None
-    }
-
-    fn confirm_end(&mut self) -> Result<bool, SourceError> {
-        Ok(true)
-    }
-
-    fn status(&self) -> SourceStatus {
-        SourceStatus::Working
-    }
-
-    fn revoke_time(&mut self, wanted: Duration) -> Duration {
-        wanted
-    }
-
-    fn traffic(&self) -> Traffic {
-        Traffic::default()
-    }
-
-    fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
-        None
-    }
-
-    fn transactions(&mut self) -> Option<&mut dyn Transactions> {
-        None
-    }
-
-    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
-        None
-    }
-
-    fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
-        None
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A test that needs a real crash runs its consumer in a copy of the test binary, with
 //! [`test_command`]. The child stops when its standard input closes, which also happens if the
-//! parent is killed. [`Members`](crate::members::Members) adds a journal that such processes share.
+//! parent is killed.
 
 use std::io;
 use std::process::{Child, ChildStderr, ChildStdout, Command, ExitStatus, Stdio};

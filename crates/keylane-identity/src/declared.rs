@@ -27,7 +27,12 @@ pub(crate) fn text(value: Value) -> Option<String> {
         Value::String(text) => text,
         other => other.to_string(),
     };
-    (!matches!(&*text, "" | "0" | "0.0")).then_some(text)
+    (!is_zero(&text)).then_some(text)
+}
+
+/// Returns whether a value's text is zero or empty.
+pub(crate) fn is_zero(text: &str) -> bool {
+    matches!(text, "" | "0" | "0.0")
 }
 
 impl Declared {

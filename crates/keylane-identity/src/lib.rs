@@ -11,11 +11,14 @@
 #![forbid(unsafe_code)]
 
 pub mod declared;
+mod envelope;
 pub mod frame;
+mod leaves;
 mod normalizer;
 mod order;
 mod record;
 
+pub use envelope::without_envelope;
 pub use normalizer::{IdentityVersion, Normalizer, SEPARATOR};
 pub use order::ByIdentity;
-pub use record::{Leaf, Record, without_envelope};
+pub use record::{Leaf, Record};

@@ -2,8 +2,10 @@
 
 use std::borrow::Cow;
 
+use crate::declared::Declared;
+use crate::envelope::read_payload;
 use crate::frame::Frame;
-use crate::{Leaf, Record};
+use crate::{Leaf, Record, leaves};
 
 /// Separates the parts of a composite key.
 pub const SEPARATOR: u8 = b':';
@@ -39,19 +41,26 @@ pub struct Normalizer {
 }
 
 impl Normalizer {
-    /// Returns the identity of `key`, given its frame if it has a schema id that was not decoded,
-    /// and its fields if it has any.
-    pub fn identity<'a>(
-        &self,
-        key: &'a [u8],
-        frame: Option<Frame<'a>>,
-        record: Option<&Record>,
-    ) -> Cow<'a, [u8]> {
-        match (record, frame) {
-            (Some(record), _) => self.reduce(record).into(),
-            (None, Some(frame)) => frame.rest.into(),
-            (None, None) => self.canonical(key),
+    /// Returns the identity of `key`, given its frame if it has a schema id that was not decoded.
+    pub fn identity<'a>(&self, key: &'a [u8], frame: Option<Frame<'a>>) -> Cow<'a, [u8]> {
+        match frame {
+            Some(Frame { rest, .. }) => self.of_json(rest).unwrap_or(rest.into()),
+            None => self.of_json(key).unwrap_or_else(|| self.canonical(key.into())),
         }
+    }
+
+    /// Returns the identity of a key that is a JSON object or string, without listing its fields.
+    fn of_json<'a>(&self, key: &'a [u8]) -> Option<Cow<'a, [u8]>> {
+        if self.version == IdentityVersion::V1 {
+            return Some(self.of_record(&self.parse(key)?).into());
+        }
+        read_payload(is_record(key).then_some(key)?, &[], |json, declared| {
+            let mut joined = Joined::new(BETWEEN_VALUES);
+            leaves::visit(json, declared, |_, field, value| {
+                joined.extend(value.and_then(|value| self.unless_default(value, field)));
+            })?;
+            Some(joined.into_identity())
+        })
     }
 
     /// Returns the fields of a key that is a JSON object or string.
@@ -61,41 +70,78 @@ impl Normalizer {
 
     /// Returns a field's normalized value, or `None` if it is equivalent to an absent field.
     pub fn significant<'a>(&self, leaf: &'a Leaf) -> Option<Cow<'a, [u8]>> {
-        let value = self.canonical(leaf.value.as_ref()?.as_bytes());
-        let default = leaf.field.default.as_ref().map(|it| self.canonical(it.as_bytes()));
-        (*value != *b"0" && default.as_ref() != Some(&value)).then_some(value)
+        self.unless_default(leaf.value.as_deref()?.into(), Some(&leaf.field))
     }
 
-    /// Joins a record's values into an identity, leaving out values that are equivalent to an
-    /// absent field. If only one value is left, the identity equals that of a key which is just
-    /// this value.
-    fn reduce(&self, record: &Record) -> Vec<u8> {
+    fn unless_default<'a>(
+        &self,
+        value: Cow<'a, str>,
+        field: Option<&Declared>,
+    ) -> Option<Cow<'a, [u8]>> {
+        let value = self.canonical(match value {
+            Cow::Borrowed(text) => text.as_bytes().into(),
+            Cow::Owned(text) => text.into_bytes().into(),
+        });
+        let default = field.and_then(|field| field.default.as_deref());
+        let is_default = default.is_some_and(|it| self.canonical(it.as_bytes().into()) == value);
+        (*value != *b"0" && !is_default).then_some(value)
+    }
+
+    /// Returns the identity of a key with these fields.
+    pub fn of_record(&self, record: &Record) -> Vec<u8> {
         let leaves = record.leaves().iter();
         let mut values: Vec<_> = leaves.filter_map(|leaf| self.significant(leaf)).collect();
-        match self.version {
-            _ if values.is_empty() => b"0".to_vec(),
+        let mut joined = Joined::new(match self.version {
             IdentityVersion::V1 => {
                 values.sort_unstable();
-                values.join(&0)
+                0
             }
-            IdentityVersion::V2 => values.join(&BETWEEN_VALUES),
-        }
+            IdentityVersion::V2 => BETWEEN_VALUES,
+        });
+        joined.extend(values);
+        joined.into_identity().into_owned()
     }
 
     /// Normalizes each part of a composite key, undoing type promotions that change a value's text.
-    fn canonical<'a>(&self, text: &'a [u8]) -> Cow<'a, [u8]> {
+    fn canonical<'a>(&self, text: Cow<'a, [u8]>) -> Cow<'a, [u8]> {
         let as_string = |part| self.as_string?(part);
         let shortened = |part| shortened(part, self.version);
         let parts = || text.split(|byte| *byte == SEPARATOR);
         if parts().all(|part| shortened(part).is_none() && as_string(part).is_none()) {
-            return text.into();
+            return text;
         }
         // The recursion terminates because decoding Base64 shortens the text.
         let convert = |part| match as_string(part) {
-            Some(string) => self.canonical(&string).into_owned(),
+            Some(string) => self.canonical(string.into()).into_owned(),
             None => shortened(part).unwrap_or(part).to_vec(),
         };
         parts().map(convert).collect::<Vec<_>>().join(&SEPARATOR).into()
+    }
+}
+
+/// Joins the significant values of a key. If there is only one, the identity equals that of a key
+/// which is just this value.
+struct Joined<'a> {
+    between: u8,
+    values: Option<Cow<'a, [u8]>>,
+}
+
+impl<'a> Joined<'a> {
+    fn new(between: u8) -> Self {
+        Self { between, values: None }
+    }
+
+    fn extend(&mut self, values: impl IntoIterator<Item = Cow<'a, [u8]>>) {
+        for value in values {
+            match &mut self.values {
+                Some(joined) => joined.to_mut().extend([self.between].iter().chain(&*value)),
+                none => *none = Some(value),
+            }
+        }
+    }
+
+    fn into_identity(self) -> Cow<'a, [u8]> {
+        self.values.unwrap_or(Cow::Borrowed(b"0"))
     }
 }
 
@@ -120,3 +166,6 @@ fn shortened(text: &[u8], version: IdentityVersion) -> Option<&[u8]> {
     };
     is_decimal.then(|| number.strip_suffix(b".").unwrap_or(number))
 }
+
+#[cfg(test)]
+mod tests;

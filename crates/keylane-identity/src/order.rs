@@ -17,10 +17,7 @@ impl DefaultOrder for ByIdentity {
 
     fn lane(&self, message: &Message) -> Lane {
         let Some(key) = message.key().filter(|key| !is_plain(key)) else { return Lane::Key };
-        let normalizer = Normalizer::default();
-        let frame = Frame::of_key(message);
-        let record = normalizer.parse(frame.map_or(key, |frame| frame.rest));
-        let identity = normalizer.identity(key, frame, record.as_ref());
+        let identity = Normalizer::default().identity(key, Frame::of_key(message));
         if *identity == *key { Lane::Key } else { Lane::Named(identity.into_owned()) }
     }
 }

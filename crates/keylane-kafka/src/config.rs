@@ -5,7 +5,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use keylane_source::SeekTo;
+use keylane_source::{ProblemReporter, SeekTo};
 use rdkafka::ClientConfig;
 
 use crate::properties::{Properties, check_no_nul};
@@ -139,6 +139,7 @@ pub(crate) struct Options {
     pub(crate) has_rack_refresh: bool,
     pub(crate) prefetch: Prefetch,
     pub(crate) properties: Properties,
+    pub(crate) problems: ProblemReporter,
 }
 
 impl KafkaSourceBuilder {
@@ -411,6 +412,7 @@ impl KafkaSourceBuilder {
             new_protocol,
             has_rack_refresh: self.has_rack_refresh(),
             properties: self.properties.clone(),
+            problems: ProblemReporter::default(),
         })
     }
 

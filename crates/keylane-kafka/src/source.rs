@@ -205,6 +205,7 @@ impl Source for KafkaSource {
     }
 
     fn prepare(&mut self, preparation: &Preparation) {
+        self.options.problems.connect(&preparation.problems);
         self.cluster.omit_from_patterns(&preparation.own_topics);
         self.options.requires_offsets &= preparation.start.is_none();
         if preparation.start.unwrap_or(self.options.default_start) == SeekTo::Latest {

@@ -4,23 +4,39 @@
 use std::fmt::Write as _;
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Write};
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Mutex, Once, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::{Condvar, Mutex, MutexGuard, Once, PoisonError};
 use std::thread;
 use std::time::Duration;
 
-use keylane::{Ack, BoxError, DeadLetter, DeadLetterSink, Message};
-use keylane_lab_member::{CALLED, Call, End, FAIL, NO_KEY, Program, RECOVER, now_us};
+use keylane::{Ack, BoxError, DeadLetter, DeadLetterSink, Message, QueueId};
+
+use crate::protocol::{
+    CALLED, Call, End, FAIL, GO_ON, HOLD, NO_KEY, Program, Queue, RECOVER, REVOKING, now_us,
+};
 
 /// Deferred reports are printed after this time without a call.
 const IDLE: Duration = Duration::from_millis(200);
+const SLOW_CALL: Duration = Duration::from_millis(400);
+const HANGING_CALL: Duration = Duration::from_secs(3_600);
+const SLOW_CALL_INTERVAL_US: u64 = 900_000;
 
 pub(crate) struct Downstream {
     program: Program,
     is_down: AtomicBool,
     is_instant: AtomicBool,
+    queues: Vec<QueueId>,
+    next_slow_call_us: AtomicU64,
     deferred: Mutex<Vec<Call>>,
+    input: Mutex<Input>,
+    input_changed: Condvar,
+}
+
+#[derive(Default)]
+struct Input {
+    holds_revocations: bool,
+    has_ended: bool,
 }
 
 /// A call that has begun.
@@ -30,10 +46,25 @@ struct Running {
     end: End,
 }
 
+/// Reports its call as failed, unless that was taken.
+struct Interruptible<'a>(&'a Downstream, Option<Running>, &'a [Message]);
+
+impl Drop for Interruptible<'_> {
+    fn drop(&mut self) {
+        if let Some(running) = self.1.take() {
+            drop(self.0.end(&Running { end: End::Failed, ..running }, None, self.2));
+        }
+    }
+}
+
 impl Downstream {
     pub(crate) fn start(program: Program) -> &'static Self {
         let downstream: &Self = Box::leak(Box::new(Self {
+            queues: program.queues.iter().map(queue_id).collect(),
             program,
+            next_slow_call_us: 0.into(),
+            input: Mutex::default(),
+            input_changed: Condvar::new(),
             is_down: false.into(),
             is_instant: false.into(),
             deferred: Mutex::default(),
@@ -53,15 +84,46 @@ impl Downstream {
         for line in io::stdin().lines().map_while(Result::ok) {
             match &*line {
                 FAIL | RECOVER => self.is_down.store(line == FAIL, Relaxed),
+                HOLD | GO_ON => self.input().holds_revocations = line == HOLD,
                 _ => self.is_instant.store(true, Relaxed),
             }
+            self.input_changed.notify_all();
+        }
+        *self.input() = Input { holds_revocations: false, has_ended: true };
+        self.input_changed.notify_all();
+    }
+
+    /// Returns whether the input has ended, after waiting for that for at most `time`.
+    pub(crate) fn ends_within(&self, time: Duration) -> bool {
+        drop(self.input_changed.wait_timeout_while(self.input(), time, |input| !input.has_ended));
+        self.input().has_ended
+    }
+
+    /// Holds a revocation for as long as the lab wants.
+    pub(crate) fn wait_if_held(&self) {
+        if self.input().holds_revocations {
+            print(REVOKING);
+            drop(self.input_changed.wait_while(self.input(), |input| input.holds_revocations));
         }
     }
 
+    fn input(&self) -> MutexGuard<'_, Input> {
+        self.input.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the number by which reports name a queue with messages.
+    pub(crate) fn number(&self, queue: QueueId) -> Option<u32> {
+        (0..).zip(&self.queues).find_map(|(number, known)| (*known == queue).then_some(number))
+    }
+
     pub(crate) fn call(&self, messages: &[Message]) -> Result<(), BoxError> {
+        self.call_in(None, messages)
+    }
+
+    pub(crate) fn call_in(&self, epoch: Option<u64>, messages: &[Message]) -> Result<(), BoxError> {
         let running = self.begin(messages);
         thread::sleep(running.time);
-        self.end(&running, messages)
+        self.end(&running, epoch, messages)
     }
 
     pub(crate) async fn call_async(&self, messages: &[Message]) -> Result<(), BoxError> {
@@ -69,7 +131,14 @@ impl Downstream {
         if !running.time.is_zero() {
             tokio::time::sleep(running.time).await;
         }
-        self.end(&running, messages)
+        self.end(&running, None, messages)
+    }
+
+    /// Like [`call_async`](Self::call_async), but reports a failure if the future is dropped.
+    pub(crate) async fn call_interruptibly(&self, messages: &[Message]) -> Result<(), BoxError> {
+        let mut call = Interruptible(self, Some(self.begin(messages)), messages);
+        tokio::time::sleep(call.1.as_ref().map_or(Duration::ZERO, |running| running.time)).await;
+        call.1.take().map_or(Ok(()), |running| self.end(&running, None, messages))
     }
 
     /// Returns the report of a message that was finished just now.
@@ -84,6 +153,7 @@ impl Downstream {
         let (work, start_us) = (self.program.work, now_us());
         let is_poison = |message: &Message| Some(message.offset().get()) == work.poison_offset;
         let is_failing = |message: &Message| key_number(message.key()) < work.failing_keys;
+        let hangs = |message: &Message| self.number(message.queue()) < Some(work.hanging_queues);
         let is_unlucky = || RandomState::new().hash_one(start_us) % 100 < work.failing_percent;
         let (time, end) = if self.is_instant.load(Relaxed) {
             (Duration::ZERO, End::Done)
@@ -93,15 +163,33 @@ impl Downstream {
             || (work.failing_percent > 0 && is_unlucky())
         {
             (work.call, End::Failed)
+        } else if work.has_slow_calls && self.is_slow(start_us) {
+            (SLOW_CALL, End::Done)
+        } else if work.hanging_queues > 0 && messages.iter().any(hangs) {
+            (HANGING_CALL, End::Failed)
+        } else if work.has_varied_calls {
+            let queue = self.number(messages[0].queue()).unwrap_or_default();
+            let step = (7 * messages[0].offset().get() + 3 * u64::from(queue)) % 10;
+            (work.call.mul_f64(2.0 * (step + 1) as f64 / 11.0), End::Done)
         } else {
             (work.call, End::Done)
         };
         Running { start_us, time, end }
     }
 
-    fn end(&self, running: &Running, messages: &[Message]) -> Result<(), BoxError> {
+    fn is_slow(&self, start_us: u64) -> bool {
+        let next = |due_us| (due_us <= start_us).then_some(start_us + SLOW_CALL_INTERVAL_US);
+        self.next_slow_call_us.try_update(Relaxed, Relaxed, next).is_ok()
+    }
+
+    fn end(
+        &self,
+        running: &Running,
+        epoch: Option<u64>,
+        messages: &[Message],
+    ) -> Result<(), BoxError> {
         let times = (running.start_us, now_us());
-        let calls = messages.iter().map(|message| self.report(message, times, running.end));
+        let calls = messages.iter().map(|it| Call { epoch, ..self.report(it, times, running.end) });
         if self.program.defers_reports {
             self.deferred.lock().unwrap_or_else(PoisonError::into_inner).extend(calls);
         } else {
@@ -111,12 +199,9 @@ impl Downstream {
     }
 
     fn report(&self, message: &Message, (start_us, end_us): (u64, u64), end: End) -> Call {
-        let Program { topics, queues, .. } = &self.program;
-        let mut topics = (0..).zip(topics);
-        let topic = topics.find(|(_, topic)| *topic == message.queue().topic());
-        let queue = topic.map_or(0, |(index, _)| index * queues) + message.queue().index();
+        let queue = self.number(message.queue()).unwrap_or(u32::MAX);
         let (offset, key) = (message.offset().get(), key_number(message.key()));
-        Call { queue, offset, start_us, end_us, key, end }
+        Call { queue, offset, start_us, end_us, key, end, epoch: None }
     }
 
     fn print_when_idle(&self) {
@@ -136,6 +221,13 @@ impl DeadLetterSink for &'static Downstream {
     fn send(&mut self, letter: DeadLetter, ack: Ack) {
         print_calls([Call { end: End::DeadLetter, ..self.describe(&letter.message) }]);
         ack.done();
+    }
+}
+
+fn queue_id(Queue { topic, broker, index }: &Queue) -> QueueId {
+    match broker {
+        Some(broker) => QueueId::on_broker(topic, broker, *index),
+        None => QueueId::new(topic, *index),
     }
 }
 

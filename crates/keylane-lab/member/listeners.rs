@@ -4,35 +4,46 @@ use std::slice::from_ref;
 
 use keylane::source::Output;
 use keylane::{BatchOutcome, BoxError, Consumer, Message, OrderlyStatus, Outcome, listen};
-use keylane_lab_member::Listener;
 use tokio::runtime::Runtime;
 
 use crate::downstream::Downstream;
+use crate::protocol::Listener;
 use crate::release::Builder;
 
 pub(crate) fn start(
     builder: Builder,
     downstream: &'static Downstream,
 ) -> Result<Consumer, BoxError> {
-    let call = |message: &Message| downstream.call(from_ref(message)).map(|()| Outcome::Done);
-    let started =
-        match downstream.program().listener {
-            Listener::Blocking => builder.start(listen::each(move |message, _| call(message))),
-            Listener::Stateful => builder
-                .start(listen::stateful(|_| Ok(()), move |message, _: &mut ()| call(message))),
-            Listener::Batches => builder
-                .start(listen::batch_handler(|messages: &[Message]| downstream.call(messages))),
-            Listener::Orderly => {
-                builder.start(listen::orderly(|messages, _| match downstream.call(messages) {
-                    Ok(()) => OrderlyStatus::Success,
-                    Err(_) => OrderlyStatus::SuspendCurrentQueueAMoment,
-                }))
+    let call = |message: &Message, epoch| {
+        downstream.call_in(epoch, from_ref(message)).map(|()| Outcome::Done)
+    };
+    let started = match downstream.program().listener {
+        Listener::Blocking => builder
+            .start(listen::each(move |message, context| call(message, Some(context.epoch())))),
+        Listener::Stateful => builder
+            .start(listen::stateful(|_| Ok(()), move |message, _: &mut ()| call(message, None))),
+        Listener::Batches => {
+            builder.start(listen::batch_handler(|messages: &[Message]| downstream.call(messages)))
+        }
+        Listener::Orderly => {
+            builder.start(listen::orderly(|messages, _| match downstream.call(messages) {
+                Ok(()) => OrderlyStatus::Success,
+                Err(_) => OrderlyStatus::SuspendCurrentQueueAMoment,
+            }))
+        }
+        Listener::Outputs => builder.start(listen::each(move |message, context| {
+            downstream.call_in(Some(context.epoch()), from_ref(message))?;
+            Ok(Outcome::DoneWith(vec![output(downstream, message)]))
+        })),
+        Listener::Letters => builder.start(listen::each(move |message, context| {
+            downstream.call_in(Some(context.epoch()), from_ref(message))?;
+            match downstream.program().is_kafka {
+                true => Ok(Outcome::DeadLetter("rejected by the listener".into())),
+                false => Err("rejected by the listener".into()),
             }
-            Listener::Outputs => builder.start(listen::each(move |message, _| {
-                call(message).map(|_| Outcome::DoneWith(vec![output(downstream, message)]))
-            })),
-            _ => return start_on_runtime(builder, downstream),
-        };
+        })),
+        _ => return start_on_runtime(builder, downstream),
+    };
     Ok(started?)
 }
 
@@ -67,7 +78,11 @@ fn start_on_runtime(
 
 fn output(downstream: &Downstream, message: &Message) -> Output {
     let topic: &str = &downstream.program().output_topic;
-    let output = Output::to(topic).with_payload(downstream.describe(message).to_string());
+    let mut payload = downstream.describe(message).to_string();
+    if message.offset().get() < downstream.program().work.large_outputs {
+        payload += &" ".repeat(150_000);
+    }
+    let output = Output::to(topic).with_payload(payload);
     match message.key() {
         Some(key) => output.with_key(key.to_vec()),
         None => output,

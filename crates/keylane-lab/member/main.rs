@@ -1,29 +1,38 @@
 //! A group member as a process: a short program on Keylane, or a plain loop on rdkafka.
 //! `protocol.rs` describes its input and output.
+//!
+//! The files of this folder are also built in the workspaces of earlier releases, so they use only
+//! those releases' dependencies and public API. `release.rs` has what differs.
 #![forbid(unsafe_code)]
 
 mod downstream;
 mod listeners;
 mod plain_loop;
+#[expect(dead_code, unreachable_pub, reason = "the lab uses the rest")]
+mod protocol;
 mod release;
 
-use keylane::kafka::KafkaSource;
+use keylane::kafka::{KafkaSource, KafkaSourceBuilder};
 use keylane::rocketmq::{Config, RocketMqSource};
 use keylane::source::Source;
 use keylane::{BoxError, Consumer, Event, FailurePolicy, Tenants};
-use keylane_lab_member::{LOST, Listener, NOT_READY, Program, Protocol, READY, STARTED};
 
 use downstream::{Downstream, key_number, print};
+use protocol::{LOST, Listener, NOT_READY, Program, Protocol, READY, STARTED};
 use release::Builder;
 
 const TENANTS: u64 = 100;
 
 fn main() -> Result<(), BoxError> {
-    env_logger::init_from_env(env_logger::Env::new().default_filter_or("warn"));
-    let program = serde_json::from_str(&std::env::args().nth(1).unwrap_or_default())?;
+    let program: Program = serde_json::from_str(&std::env::args().nth(1).unwrap_or_default())?;
+    let level = if program.tuning.is_some() { "info" } else { "warn" };
+    env_logger::init_from_env(env_logger::Env::new().default_filter_or(level));
     let downstream = Downstream::start(program);
     let program = downstream.program();
     print(STARTED);
+    if let Some(tuning) = &program.tuning {
+        return release::run_tuned(downstream, tuning);
+    }
     match program.listener {
         Listener::PlainLoop => plain_loop::run(downstream),
         Listener::Routes => {
@@ -64,6 +73,9 @@ fn configure(mut builder: Builder, program: &Program) -> Builder {
     if let Some(shards) = program.shards {
         builder = builder.shards(shards);
     }
+    if let Some(calls) = program.concurrency_limit {
+        builder = builder.concurrency_limit(calls);
+    }
     if let Some(time) = program.give_up_after {
         builder = builder.failure(FailurePolicy::default().give_up_after(time));
     }
@@ -86,29 +98,37 @@ fn report(event: &Event) {
 }
 
 fn source(program: &Program) -> Result<Box<dyn Source>, BoxError> {
-    let Program { address, topics, group, client_id, .. } = program;
-    if program.is_kafka {
-        let mut source = KafkaSource::builder(address, group).subscribe(topics);
-        if let Some(id) = client_id {
-            source = source.set("client.id", id);
-        }
-        if let Some((name, value)) = program.protocol.map(Protocol::property) {
-            source = source.set(name, value);
-        }
-        if program.listener == Listener::Outputs {
-            source = release::with_outputs(source);
-        }
-        return Ok(Box::new(source.build()?));
+    if !program.is_kafka {
+        return Ok(Box::new(RocketMqSource::new(rocketmq_config(program))?));
     }
-    let mut config = Config::new([address], group);
-    for topic in topics {
+    let mut source = kafka_source(program).subscribe(&program.topics);
+    if program.listener == Listener::Outputs {
+        source = release::with_outputs(source);
+    }
+    Ok(Box::new(source.build()?))
+}
+
+fn kafka_source(program: &Program) -> KafkaSourceBuilder {
+    let mut source = KafkaSource::builder(&program.address, &program.group);
+    if let Some(id) = &program.client_id {
+        source = source.set("client.id", id);
+    }
+    if let Some((name, value)) = program.protocol.map(Protocol::property) {
+        source = source.set(name, value);
+    }
+    source
+}
+
+fn rocketmq_config(program: &Program) -> Config {
+    let mut config = Config::new([&program.address], &program.group);
+    for topic in &program.topics {
         config = config.subscribe(topic, "*");
     }
-    if let Some(id) = client_id {
+    if let Some(id) = &program.client_id {
         config = config.client_id(id);
     }
     if let Some(name) = &program.state_topic {
         config = config.state_topic(name);
     }
-    Ok(Box::new(RocketMqSource::new(config)?))
+    config
 }

@@ -4,12 +4,12 @@
 use std::time::Duration;
 
 use keylane::{BoxError, Message, Offset, QueueId};
-use keylane_lab_member::Protocol;
 use rdkafka::Message as _;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::KafkaError;
 
 use crate::downstream::Downstream;
+use crate::protocol::Protocol;
 
 /// Runs until the input ends. librdkafka recovers from all errors but fatal ones, so the loop only
 /// logs them.

@@ -2,10 +2,13 @@
 
 #[path = "routes.rs"]
 mod routes;
+#[path = "tuned.rs"]
+mod tuned;
 
 use keylane::kafka::KafkaSourceBuilder;
 
 pub(crate) use routes::serve;
+pub(crate) use tuned::run as run_tuned;
 
 pub(crate) type Builder = keylane::ConsumerBuilder;
 

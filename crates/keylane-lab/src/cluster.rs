@@ -1,4 +1,4 @@
-//! A temporary RocketMQ cluster: one broker, or two and a proxy. Topics are on its first broker.
+//! A RocketMQ cluster: one broker, or two and a proxy.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use keylane_rocketmq::{Client, Route};
 use serde_json::json;
 
-use xtask::brokers::{Access, Broker, Place, Running};
+use xtask::brokers::{Access, Broker, Place};
 use xtask::folders::unused_folder;
 use xtask::outcome::{Ended, Failure, say};
 
@@ -32,7 +32,7 @@ impl Drop for Servers {
     }
 }
 
-/// A running cluster, which is discarded when it is dropped.
+/// A running cluster.
 #[derive(Debug)]
 pub struct Cluster {
     /// A direct client of the brokers, because the proxy serves no administrative requests.
@@ -41,32 +41,54 @@ pub struct Cluster {
     route: Arc<Route>,
     name_server: String,
     proxy: String,
-    servers: Servers,
+    /// `None` if another process has started them.
+    servers: Option<Servers>,
 }
 
 impl Cluster {
-    /// Starts an empty cluster, after discarding any that an interrupted run has left.
+    /// Starts an empty cluster, which is discarded when it is dropped.
     pub fn start(access: Access) -> Ended<Self> {
-        let mut place = Place::usual(Broker::Rocketmq).reached(access);
+        Self::start_like(Place::usual(Broker::Rocketmq).reached(access))
+    }
+
+    /// Like [`start`](Self::start), with this place's version and access.
+    pub(crate) fn start_like(mut place: Place) -> Ended<Self> {
         // Use a separate folder, so that the user's messages in the folder of `brokers up` are not
         // deleted.
         let name = place.folder.file_name().unwrap_or_default().to_string_lossy();
         let (folder, _folder_lock) = unused_folder(&format!("{name}-lab"))?;
         place.folder = folder;
+        // An interrupted run may have left its cluster.
         place.discard()?;
         let servers = Servers { place, _folder_lock };
         let running = servers.place.up()?;
         say(&running.to_string());
-        let client = Client::new([&running.address]).map_err(failed("connect"))?;
-        let route = client.route("DefaultCluster").map_err(failed("find the brokers"))?;
         let proxy = running.proxy.unwrap_or_default();
-        Ok(Self { client, route, name_server: running.address, proxy, servers })
+        Ok(Self { proxy, servers: Some(servers), ..Self::at(&running.address)? })
+    }
+
+    /// Connects to a cluster that runs.
+    pub(crate) fn at(name_server: &str) -> Ended<Self> {
+        let client = Client::new([name_server]).map_err(failed("connect"))?;
+        let route = client.route("DefaultCluster").map_err(failed("find the brokers"))?;
+        Ok(Self {
+            client,
+            route,
+            name_server: name_server.into(),
+            proxy: String::new(),
+            servers: None,
+        })
+    }
+
+    pub(crate) fn place(&self) -> Ended<&Place> {
+        let place = self.servers.as_ref().map(|servers| &servers.place);
+        place.ok_or_else(|| Failure::other("control a broker", "another process has started it"))
     }
 
     /// Starts the servers that are not running, and waits until the first broker is in the routes.
-    pub(crate) fn up(&self) -> Ended<Running> {
+    pub(crate) fn up(&self) -> Ended {
         // This returns as soon as any broker is.
-        let running = self.servers.place.up()?;
+        self.place()?.up()?;
         let is_listed = |route: Arc<Route>| route.masters().any(|it| it.1 == self.first_broker());
         let deadline = Instant::now() + Duration::from_secs(180);
         while !self.client.route("DefaultCluster").is_ok_and(is_listed) {
@@ -75,7 +97,7 @@ impl Cluster {
             }
             std::thread::sleep(Duration::from_millis(200));
         }
-        Ok(running)
+        Ok(())
     }
 
     /// A direct client of the brokers.
@@ -98,8 +120,20 @@ impl Cluster {
         self.route.masters().map(|(_, address)| address)
     }
 
-    /// Creates a topic for messages of this type, such as `FIFO`, and waits for its route.
+    /// Creates a topic on the first broker for messages of this type, such as `FIFO`, and waits for
+    /// its route.
     pub fn create_topic(&self, topic: &str, queues: u32, kind: &str) -> Ended<Arc<Route>> {
+        self.create_topic_on(&[self.first_broker()], topic, queues, kind)
+    }
+
+    /// Like [`create_topic`](Self::create_topic), with this many queues on each of these brokers.
+    pub(crate) fn create_topic_on(
+        &self,
+        brokers: &[&str],
+        topic: &str,
+        queues: u32,
+        kind: &str,
+    ) -> Ended<Arc<Route>> {
         let queues = queues.to_string();
         let fields = [
             ("topic", topic),
@@ -112,16 +146,21 @@ impl Cluster {
             ("attributes", &format!("+message.type={kind}")),
         ];
         let fields = fields.map(|(name, value)| (name, value.to_owned())).to_vec();
-        self.request(self.first_broker(), CREATE_TOPIC, fields, Vec::new())?;
-        let deadline = Instant::now() + Duration::from_secs(60);
-        loop {
+        let mut result = Err(Failure::other("create a topic", "a broker does not register it"));
+        // A name server can miss a topic while another one is being created.
+        for attempt in 0..1_200 {
+            if attempt % 40 == 0 {
+                let create = |broker: &&str| {
+                    self.request(broker, CREATE_TOPIC, fields.clone(), Vec::new()).map(drop)
+                };
+                result = brokers.iter().try_for_each(create).and(result);
+            }
             match self.client.route(topic) {
-                Err(_) if Instant::now() < deadline => {
-                    std::thread::sleep(Duration::from_millis(50));
-                }
-                found => return found.map_err(failed("create the topic")),
+                Ok(route) if route.masters().count() == brokers.len() => return Ok(route),
+                _ => std::thread::sleep(Duration::from_millis(50)),
             }
         }
+        result
     }
 
     /// Creates a group on every broker.
@@ -172,6 +211,6 @@ impl Cluster {
     }
 }
 
-pub(crate) fn failed(doing: &str) -> impl Fn(keylane_rocketmq::Error) -> Failure {
+fn failed(doing: &str) -> impl Fn(keylane_rocketmq::Error) -> Failure {
     move |error| Failure::other(format!("RocketMQ: {doing}"), error)
 }

@@ -1,195 +1,175 @@
-//! Runs a scenario: a list of steps over traffic and a listener.
+//! Runs a scenario: a list of [`Step`]s over traffic and the programs of one or more groups.
 //!
-//! Each launcher gets a group of its own. All groups read the same topics, and take each step at the
-//! same time, so that a busy machine affects them alike.
+//! All groups read the same topics, and take each step at the same time, so that a busy machine
+//! affects them alike. A group's first failure ends its part in the scenario.
 
 pub(crate) mod concurrency;
+mod contestant;
+mod run;
+mod steps;
 mod traffic;
+mod watch;
 
-use std::thread;
-use std::time::{Duration, Instant};
+use std::path::Path;
+use std::time::Duration;
 
-use keylane_lab_member::{Call, FAIL, Listener, Program, RECOVER};
 use xtask::brokers::Broker;
 use xtask::outcome::{Ended, Failure};
 
-use crate::brokers::{Brokers, Placement, Route, unique_name};
-use crate::judge::{Evidence, Verdict, lost_outputs};
-use crate::links::{Link, Relay};
-use crate::members::{Client, Group, Launcher, Pace, Setup};
-pub(crate) use traffic::{Keys, QUEUES, Stream, Traffic};
+use crate::brokers::{Brokers, Placement, unique_name};
+use crate::judge::{Symptom, Verdict};
+use crate::members::Launcher;
+use crate::protocol::{Listener, Program};
+pub use run::Run;
+pub use steps::{Goal, Stalls, Step, Whom};
+pub(crate) use traffic::Stream;
+pub use traffic::{Keys, Traffic};
 
-/// How long a group may finish no message, beyond its calls and its incidents, before its remaining
-/// messages count as unfinished.
-const PATIENCE: Duration = Duration::from_secs(30);
-/// How long a broker keeps the queues of a killed member: RocketMQ's locks last 60 s.
-const TAKEOVER: Duration = Duration::from_secs(60);
+/// What delivery at least once allows: repeats, and their causes.
+const REPEATS: [Symptom; 7] = {
+    use Symptom::{CallBelowCommit, LostQueue, LowerCommit, Repeat, RepeatedOutput, Reset, Rewind};
+    [Repeat, Rewind, CallBelowCommit, LowerCommit, Reset, LostQueue, RepeatedOutput]
+};
 
+/// Traffic, the groups that consume it, and what happens to them.
 #[derive(Debug, Clone)]
-pub(crate) struct Scenario {
-    pub(crate) name: String,
-    pub(crate) traffic: Traffic,
-    /// The members' listener, work and options. The driver fills in the broker, topics and group.
-    pub(crate) program: Program,
-    /// The round trip between the members and the brokers. If it is zero, there is no relay.
-    pub(crate) distance: Duration,
-    /// What happens after the first member has begun its first call.
-    pub(crate) steps: Vec<Step>,
+pub struct Scenario {
+    /// The names of the groups and their logs begin with it.
+    pub name: String,
+    /// The messages.
+    pub traffic: Traffic,
+    /// Each group's listener, work and options. The driver fills in the broker, topics and group.
+    /// Programs with a rebalance protocol or with transactions run only on Kafka.
+    pub programs: Vec<Program>,
+    /// What is between the members and the brokers.
+    pub links: Links,
+    /// The size and the place of each group's output topic.
+    pub outputs: (u32, Placement),
+    /// What happens.
+    pub steps: Vec<Step>,
+    /// What [`check`](Self::check) accepts. With transactions, it accepts no repeated output.
+    pub tolerated: Vec<Symptom>,
 }
 
+/// What is between the members and the brokers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Step {
-    /// Lets this many seconds pass.
-    Run(u64),
-    /// Starts a member.
-    Start,
-    /// Sends SIGTERM to the oldest running member.
-    Stop,
-    /// Sends SIGKILL to the oldest running member.
-    Kill,
-    /// Sends the traffic's backlog again.
-    Burst,
-    /// Makes all calls of the running members fail.
-    Fail,
-    /// Ends `Fail`.
-    Recover,
-}
-
-/// One launcher's group. The first failure ends its part in the scenario.
-struct Contestant<'a> {
-    group: Ended<Group<'a>>,
-    relay: Option<Relay>,
+pub enum Links {
+    /// Nothing.
+    Direct,
+    /// One relay for each group, with this round trip.
+    Shared(Duration),
+    /// One relay for each member.
+    Separate,
 }
 
 impl Scenario {
-    /// Returns a verdict for each launcher.
-    pub(crate) fn run(
-        &self,
-        brokers: &dyn Brokers,
-        launchers: &[&Launcher],
-    ) -> Ended<Vec<Ended<Verdict>>> {
-        self.run_on(brokers, &self.fill(brokers)?, launchers)
+    /// Returns a scenario with direct links that tolerates nothing but repeats and their causes.
+    pub fn new(
+        name: &str,
+        traffic: Traffic,
+        programs: impl Into<Vec<Program>>,
+        steps: impl Into<Vec<Step>>,
+    ) -> Self {
+        Self {
+            name: name.replace(|it: char| !it.is_ascii_alphanumeric(), "-"),
+            traffic,
+            programs: programs.into(),
+            links: Links::Direct,
+            outputs: (1, Placement::FirstBroker),
+            steps: steps.into(),
+            tolerated: REPEATS.to_vec(),
+        }
     }
 
-    /// Creates the scenario's topics, and sends its backlog.
-    pub(crate) fn fill<'a>(&self, brokers: &'a dyn Brokers) -> Ended<Stream<'a>> {
-        Stream::create(brokers, self.traffic)
+    /// Puts relays between the members and the brokers.
+    #[must_use]
+    pub fn behind(self, links: Links) -> Self {
+        Self { links, ..self }
     }
 
-    /// Like [`run`](Self::run), on topics that earlier runs may have read.
-    pub(crate) fn run_on(
+    /// Accepts these symptoms too.
+    #[must_use]
+    pub fn tolerating(mut self, symptoms: &[Symptom]) -> Self {
+        self.tolerated.extend(symptoms);
+        self
+    }
+
+    /// No longer accepts these symptoms.
+    #[must_use]
+    pub fn forbidding(mut self, symptoms: &[Symptom]) -> Self {
+        self.tolerated.retain(|symptom| !symptoms.contains(symptom));
+        self
+    }
+
+    /// Takes the steps and then those of `script`, with tuned members that run the program `member`.
+    /// Each group must then commit everything, stop as its tuning requires, and satisfy the judge.
+    ///
+    /// # Errors
+    ///
+    /// Describes what went wrong in each group, or in the lab.
+    pub fn check(
         &self,
         brokers: &dyn Brokers,
-        stream: &Stream<'_>,
-        launchers: &[&Launcher],
-    ) -> Ended<Vec<Ended<Verdict>>> {
-        let prepared = launchers.iter().map(|launcher| self.prepare(brokers, stream, launcher));
-        let mut contestants = prepared.collect::<Ended<Vec<_>>>()?;
-        for contestant in &mut contestants {
-            contestant.take(Step::Start);
-        }
-        for contestant in &mut contestants {
-            contestant.attempt(|group, _| group.until("the first call", Group::has_called));
-        }
-        stream.while_live(|| {
-            for step in &self.steps {
-                match step {
-                    Step::Run(seconds) => thread::sleep(Duration::from_secs(*seconds)),
-                    Step::Burst => stream.send_backlog()?,
-                    _ => contestants.iter_mut().for_each(|contestant| contestant.take(*step)),
-                }
-            }
-            Ok(())
+        member: &Path,
+        script: impl FnOnce(&mut Run<'_>) -> Ended,
+    ) -> Ended {
+        let launcher = Launcher::new(&format!("tests/{}", unique_name(&self.name)), member)?;
+        let stream = Stream::create(brokers, self.traffic)?;
+        let verdicts = Run::new(self, brokers, &stream, &[&launcher])?.play(|run| {
+            script(run)?;
+            run.take([Step::Quiet, Step::Until(Goal::Committed)])
         })?;
-        Ok(concurrency::each(contestants, |Contestant { group, relay: _relay }| {
-            self.finish(brokers, stream, group?)
-        }))
-    }
-
-    fn prepare<'a>(
-        &self,
-        brokers: &dyn Brokers,
-        stream: &Stream<'_>,
-        launcher: &'a Launcher,
-    ) -> Ended<Contestant<'a>> {
-        let topics = stream.topics().names();
-        let mut program = Program { topics, queues: QUEUES, ..self.program.clone() };
-        if program.listener == Listener::Outputs {
-            program.output_topic = unique_name("outputs");
-            brokers.create_topic(&program.output_topic, 1, Placement::FirstBroker)?;
-        }
-        let mut relay = None;
-        if !self.distance.is_zero() {
-            let link = Link::unlimited(self.distance);
-            let started = Relay::start(brokers.kind(), &brokers.servers(Route::Direct), &link);
-            relay = Some(started.map_err(|error| Failure::other("start a relay", error))?);
-        }
-        let client = if brokers.kind() == Broker::Kafka { Client::Kafka } else { Client::Level };
-        let name = format!("{}-{}", self.name, brokers.kind().name());
-        let group = Group::new(launcher, brokers, Setup::new(name, client, program))?;
-        Ok(Contestant { group: Ok(group), relay })
-    }
-
-    fn finish(
-        &self,
-        brokers: &dyn Brokers,
-        stream: &Stream<'_>,
-        mut group: Group<'_>,
-    ) -> Ended<Verdict> {
-        let takeover = if self.steps.contains(&Step::Kill) { TAKEOVER } else { Duration::ZERO };
-        let patience = PATIENCE + takeover + 2 * self.program.work.call;
-        group.wait_for(&stream.topics().ends(), patience)?;
-        if group.wait_for_stops()? > 0 {
-            return Err(Failure::Broken("a member's stop ended with an error".to_owned()));
-        }
-        let has_outputs = self.program.listener == Listener::Outputs;
-        let outputs = has_outputs.then(|| read_outputs(brokers, &group, patience)).transpose()?;
-        let calls = group.take_reports().into_iter().flat_map(|report| report.calls).collect();
-        let sent_us = &stream.topics().sent_us();
-        let poison_offset = self.program.work.poison_offset;
-        Ok(Evidence { sent_us, poison_offset, calls, outputs }.judge())
-    }
-}
-
-/// Returns the stored outputs once every successful call has one, or after the time `patience`. The
-/// outputs that a killed member had not stored appear only when its successor repeats their calls.
-fn read_outputs(brokers: &dyn Brokers, group: &Group<'_>, patience: Duration) -> Ended<Vec<Call>> {
-    let start = Instant::now();
-    loop {
-        let stored = brokers.read(&group.program().output_topic)?;
-        let outputs: Vec<_> = stored.iter().filter_map(|payload| Call::parse(payload)).collect();
-        let calls: Vec<_> = group.reports().flat_map(|report| report.calls.clone()).collect();
-        if lost_outputs(&calls, &outputs) == 0 || start.elapsed() > patience {
-            return Ok(outputs);
-        }
-        thread::sleep(Duration::from_secs(2));
-    }
-}
-
-impl Contestant<'_> {
-    fn take(&mut self, step: Step) {
-        self.attempt(|group, relay| {
-            let oldest = || Failure::usage(format!("{step:?} needs a running member"));
-            match step {
-                Step::Start => match relay {
-                    Some(relay) => _ = group.start_at(&relay.address(), Pace::OfCase)?,
-                    None => _ = group.start(Pace::OfCase)?,
-                },
-                Step::Stop => group.begin_stop(group.oldest().ok_or_else(oldest)?)?,
-                Step::Kill => group.kill(group.oldest().ok_or_else(oldest)?),
-                Step::Fail => group.tell(FAIL),
-                Step::Recover => group.tell(RECOVER),
-                Step::Run(_) | Step::Burst => {}
+        let mut failures = Vec::new();
+        for (program, verdict) in verdicts {
+            match verdict {
+                Ok(verdict) => failures.extend(self.violations(&program, &verdict)),
+                Err(failure) => failures.push(format!("{}: {failure}", program.group)),
             }
-            Ok(())
-        });
+        }
+        if failures.is_empty() {
+            _ = std::fs::remove_dir_all(launcher.logs());
+            return Ok(());
+        }
+        let logs = launcher.logs().display();
+        Err(Failure::Broken(format!("{}\nThe members' logs are in {logs}", failures.join("\n"))))
     }
 
-    fn attempt(&mut self, action: impl FnOnce(&mut Group<'_>, Option<&Relay>) -> Ended) {
-        if let Ok(group) = &mut self.group
-            && let Err(failure) = action(group, self.relay.as_ref())
-        {
-            self.group = Err(failure);
-        }
+    /// Returns a verdict for each launcher, whose group runs the only program. Earlier runs may have
+    /// read the stream.
+    pub(crate) fn compare(
+        &self,
+        brokers: &dyn Brokers,
+        stream: &Stream<'_>,
+        launchers: &[&Launcher],
+    ) -> Ended<Vec<Ended<Verdict>>> {
+        let verdicts = Run::new(self, brokers, stream, launchers)?.play(|_| Ok(()))?;
+        Ok(verdicts.into_iter().map(|(_, verdict)| verdict).collect())
     }
+
+    fn programs_on(&self, broker: Broker) -> impl Iterator<Item = &Program> {
+        let needs_kafka =
+            |program: &Program| program.protocol.is_some() || is_exactly_once(program);
+        self.programs.iter().filter(move |it| broker == Broker::Kafka || !needs_kafka(it))
+    }
+
+    fn violations(&self, program: &Program, verdict: &Verdict) -> Vec<String> {
+        let is_tolerated = |symptom| match symptom {
+            Symptom::RepeatedOutput if is_exactly_once(program) => false,
+            // Dead letters have to be stored, in any order.
+            Symptom::OutputOvertake | Symptom::ReorderedOutput | Symptom::StaleOutput
+                if program.listener == Listener::Letters =>
+            {
+                true
+            }
+            _ => self.tolerated.contains(&symptom),
+        };
+        let found = verdict.findings.found().filter(|(symptom, ..)| !is_tolerated(*symptom));
+        found
+            .map(|(it, count, first)| format!("{}: {count} {it}, first {first:?}", program.group))
+            .collect()
+    }
+}
+
+fn is_exactly_once(program: &Program) -> bool {
+    program.tuning.as_ref().is_some_and(|tuning| tuning.is_exactly_once)
 }

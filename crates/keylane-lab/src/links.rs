@@ -1,67 +1,53 @@
-//! A loopback relay between one client and a cluster. It carries the connections over a [`Link`],
-//! and can cut the client from some servers, limit its number of connections, or delay its pulls.
+//! A loopback relay between clients and a cluster. It carries their connections over a [`Link`], and
+//! can inject a [`Fault`], cut them from some servers, or limit their number.
 //!
 //! The relay replaces the servers' addresses in responses with its own, so that a client cannot
-//! bypass the relay. The harness's fault proxy is unsuitable here, because that proxy searches
-//! every message for addresses, and delays whole requests.
+//! bypass it.
 
 mod addresses;
+mod connection;
+mod faults;
 mod link;
+mod wire;
 
-use std::io::{self, BufReader, Read, Write};
-use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::sync::Arc;
-use std::sync::mpsc::Receiver;
-use std::time::{Duration, Instant};
-use std::{fmt, thread};
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
+use std::sync::{Arc, Weak};
+use std::{fmt, io, thread};
 
-use keylane_harness::workload::Prng;
 use parking_lot::{Condvar, Mutex};
-use socket2::{Domain, Socket, Type};
-
-use addresses::Addresses;
-pub use link::Link;
-use link::{Direction, Entrance, Segment};
 use xtask::brokers::Broker;
 
-/// Longer frames hold messages rather than addresses. They are forwarded in parts, so that the
-/// relay never buffers a whole one.
-const REWRITTEN_MAX: usize = 64 << 10;
-const PART: usize = 32 << 10;
+use addresses::Addresses;
+use connection::Connection;
+use faults::Injector;
+pub use faults::{DELAY, Fault, Target, every, next};
+pub use link::Link;
+use wire::Wire;
+#[cfg(feature = "suites")]
+pub(crate) use wire::compact_string;
+pub use wire::{OTHER_METADATA, REMARK};
 
-/// A running relay. It stops accepting connections when it is dropped.
+/// A running relay. Dropping it closes its connections.
 pub struct Relay(Arc<Shared>);
-
-/// Delays a random share of RocketMQ's pulls, while later requests overtake them.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct SlowPulls {
-    pub(crate) percent: u32,
-    pub(crate) delay: Duration,
-}
 
 struct Shared {
     link: Arc<Link>,
+    wire: Wire,
     addresses: Addresses,
     state: Mutex<State>,
-    mended: Condvar,
+    /// Notified when a cut or a fault ends, and when a connection closes.
+    changed: Condvar,
 }
 
 #[derive(Default)]
 struct State {
-    /// The servers that the client cannot reach.
+    injector: Injector,
+    /// The servers that the clients cannot reach.
     cut: Vec<SocketAddr>,
-    connections: usize,
+    connections: Vec<Weak<Connection>>,
     connections_max: Option<usize>,
-    slow_pulls: Option<(SlowPulls, Prng)>,
     is_closed: bool,
-}
-
-/// Both sockets of a relayed connection.
-struct Connection {
-    shared: Arc<Shared>,
-    server_address: SocketAddr,
-    client: TcpStream,
-    server: TcpStream,
 }
 
 impl Relay {
@@ -71,6 +57,21 @@ impl Relay {
     ///
     /// An address is invalid, or a port cannot be bound.
     pub fn start(broker: Broker, servers: &[&str], link: &Arc<Link>) -> io::Result<Self> {
+        Self::for_group(broker, servers, link, ("", ""))
+    }
+
+    /// Like [`start`](Self::start), for the members of a group that reads a topic. Kafka's
+    /// [`Fault::Error`] needs their names.
+    ///
+    /// # Errors
+    ///
+    /// The same.
+    pub fn for_group(
+        broker: Broker,
+        servers: &[&str],
+        link: &Arc<Link>,
+        (group, topic): (&str, &str),
+    ) -> io::Result<Self> {
         let mut listeners = Vec::new();
         let mut addresses = Addresses::new(broker);
         for server in servers {
@@ -79,34 +80,59 @@ impl Relay {
             addresses.add(server, listener.local_addr()?);
             listeners.push((listener, server));
         }
-        let link = Arc::clone(link);
-        let shared = Shared { link, addresses, state: Mutex::default(), mended: Condvar::new() };
-        let shared = Arc::new(shared);
-        for (listener, server) in listeners {
+        let (link, wire) = (Arc::clone(link), Wire::new(broker, group, topic));
+        let (state, changed) = (Mutex::default(), Condvar::new());
+        let shared = Arc::new(Shared { link, wire, addresses, state, changed });
+        for (index, (listener, server)) in listeners.into_iter().enumerate() {
             let shared = Arc::clone(&shared);
-            thread::spawn(move || shared.accept(&listener, server));
+            thread::spawn(move || shared.accept(&listener, server, index));
         }
         Ok(Self(shared))
     }
 
-    /// The address with which the client starts: RocketMQ's first server, or all of Kafka's.
+    /// The address with which a client starts: RocketMQ's first server, or all of Kafka's.
     pub fn address(&self) -> String {
         self.0.addresses.bootstrap()
     }
 
+    /// The relay's address for each server.
+    pub fn addresses(&self) -> Vec<String> {
+        self.0.addresses.of_relay().map(|address| address.to_string()).collect()
+    }
+
+    /// Starts a fault, which replaces the previous one.
+    pub fn inject(&self, target: Target, fault: Fault) {
+        self.0.state.lock().injector.start(target, fault);
+    }
+
+    /// Returns the number of requests that faults have affected.
+    pub fn injected(&self) -> usize {
+        self.0.state.lock().injector.injected()
+    }
+
+    /// Returns the number of requests of each type since the previous call.
+    pub fn take_requests(&self) -> BTreeMap<String, usize> {
+        self.0.state.lock().injector.take_requests()
+    }
+
     /// Stops all traffic with these servers, as if their packets were dropped. Neither side is
-    /// notified, and established connections resume after [`Self::mend`].
+    /// notified, and established connections resume after [`Self::heal`].
     pub(crate) fn cut(&self, servers: &[&str]) {
         self.0.state.lock().cut = servers.iter().flat_map(|server| server.parse()).collect();
     }
 
-    pub(crate) fn mend(&self) {
-        self.0.state.lock().cut.clear();
-        self.0.mended.notify_all();
+    /// Ends the fault and the cut. Responses that are already delayed still arrive late.
+    pub fn heal(&self) {
+        let mut state = self.0.state.lock();
+        state.cut.clear();
+        state.injector.heal();
+        self.0.changed.notify_all();
     }
 
-    pub(crate) fn delay_pulls(&self, slow: Option<SlowPulls>) {
-        self.0.state.lock().slow_pulls = slow.map(|slow| (slow, Prng::new(1)));
+    /// Closes all current connections.
+    pub fn disconnect_all(&self) {
+        let connections = std::mem::take(&mut self.0.state.lock().connections);
+        connections.iter().filter_map(Weak::upgrade).for_each(|connection| connection.close());
     }
 
     /// Closes each new connection at once while this many are open.
@@ -124,7 +150,8 @@ impl fmt::Debug for Relay {
 impl Drop for Relay {
     fn drop(&mut self) {
         self.0.state.lock().is_closed = true;
-        self.mend();
+        self.disconnect_all();
+        self.heal();
         for address in self.0.addresses.of_relay() {
             // Wakes the thread that is blocked in `accept`.
             drop(TcpStream::connect(address));
@@ -133,9 +160,10 @@ impl Drop for Relay {
 }
 
 impl Shared {
-    fn accept(self: &Arc<Self>, listener: &TcpListener, server: SocketAddr) {
+    fn accept(self: &Arc<Self>, listener: &TcpListener, server: SocketAddr, index: usize) {
         for client in listener.incoming().flatten() {
-            let state = self.state.lock();
+            let mut state = self.state.lock();
+            state.connections.retain(|connection| connection.strong_count() > 0);
             if state.is_closed {
                 return;
             }
@@ -147,231 +175,18 @@ impl Shared {
                     shared.wait_until_reachable(server);
                     drop(client);
                 });
-            } else if state.connections_max.is_none_or(|max| state.connections < max) {
+            } else if state.connections_max.is_none_or(|max| state.connections.len() < max) {
                 drop(state);
                 // On failure, the client sees a closed connection.
-                _ = self.connect(client, server);
+                _ = Connection::open(self, client, server, index);
             }
         }
-    }
-
-    fn connect(self: &Arc<Self>, client: TcpStream, server_address: SocketAddr) -> io::Result<()> {
-        let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
-        if self.link.is_limited() {
-            // With loopback's segments of 64 KiB, the kernel would buffer megabytes for each
-            // connection, and the server would feel no backpressure.
-            socket.set_recv_buffer_size(32 << 10)?;
-            #[cfg(unix)]
-            socket.set_tcp_mss(1_460)?;
-        }
-        socket.connect(&server_address.into())?;
-        let server = TcpStream::from(socket);
-        client.set_nodelay(true)?;
-        server.set_nodelay(true)?;
-        self.state.lock().connections += 1;
-        let shared = Arc::clone(self);
-        let connection = Arc::new(Connection { shared, server_address, client, server });
-        connection.forward(Direction::Requests);
-        connection.forward(Direction::Responses);
-        Ok(())
-    }
-
-    /// Returns how long to hold a request back. Both clients start its header with its code.
-    fn draw_delay(&self, request: &[u8]) -> Option<Duration> {
-        if !request.get(4..)?.starts_with(br#"{"code":11,"#) {
-            return None;
-        }
-        let mut state = self.state.lock();
-        let (slow, random) = state.slow_pulls.as_mut()?;
-        (random.below(100) < slow.percent.into()).then_some(slow.delay)
     }
 
     fn wait_until_reachable(&self, server: SocketAddr) {
-        self.mended.wait_while(&mut self.state.lock(), |state| state.cut.contains(&server));
-    }
-}
-
-impl Connection {
-    /// Forwards one direction. Reading has its own thread, so that the frames' delays overlap.
-    fn forward(self: &Arc<Self>, direction: Direction) {
-        let (entrance, segments) = self.shared.link.open(direction);
-        let connection = Arc::clone(self);
-        thread::spawn(move || connection.read(direction, &Arc::new(entrance)));
-        let connection = Arc::clone(self);
-        thread::spawn(move || connection.write(direction, segments));
-    }
-
-    /// Returns the socket to read from, and the one to write to.
-    fn ends(&self, direction: Direction) -> (&TcpStream, &TcpStream) {
-        match direction {
-            Direction::Requests => (&self.client, &self.server),
-            Direction::Responses => (&self.server, &self.client),
-        }
-    }
-
-    /// Reads frames until either side closes. Both brokers start a frame with its length.
-    fn read(&self, direction: Direction, entrance: &Arc<Entrance>) -> io::Result<()> {
-        let mut from = BufReader::with_capacity(PART, self.ends(direction).0);
-        loop {
-            let mut prefix = [0; 4];
-            from.read_exact(&mut prefix)?;
-            let length = u32::from_be_bytes(prefix) as usize;
-            let mut read = |length| {
-                let mut bytes = vec![0; length];
-                from.read_exact(&mut bytes).map(|()| bytes)
-            };
-            if length > REWRITTEN_MAX {
-                entrance.send(prefix.to_vec())?;
-                for start in (0..length).step_by(PART) {
-                    entrance.send(read(PART.min(length - start))?)?;
-                }
-                continue;
-            }
-            let mut frame = read(length)?;
-            if direction == Direction::Responses {
-                frame = self.shared.addresses.redirect(frame);
-            }
-            let length = u32::try_from(frame.len()).map_err(io::Error::other)?;
-            let bytes = [&length.to_be_bytes(), &frame[..]].concat();
-            if direction == Direction::Requests
-                && let Some(delay) = self.shared.draw_delay(&frame)
-            {
-                let entrance = Arc::clone(entrance);
-                thread::spawn(move || {
-                    thread::sleep(delay);
-                    entrance.send(bytes)
-                });
-            } else {
-                entrance.send(bytes)?;
-            }
-        }
-    }
-
-    fn write(&self, direction: Direction, segments: Receiver<Segment>) {
-        let mut to = self.ends(direction).1;
-        for Segment { arrives, bytes } in segments {
-            thread::sleep(arrives.saturating_duration_since(Instant::now()));
-            self.shared.wait_until_reachable(self.server_address);
-            if to.write_all(&bytes).is_err() {
-                break;
-            }
-        }
-        self.shared.wait_until_reachable(self.server_address);
-        // This also ends the other direction, which frees its share of the link.
-        _ = self.client.shutdown(Shutdown::Both);
-        _ = self.server.shutdown(Shutdown::Both);
-    }
-}
-
-impl Drop for Connection {
-    fn drop(&mut self) {
-        self.shared.state.lock().connections -= 1;
+        self.changed.wait_while(&mut self.state.lock(), |state| state.cut.contains(&server));
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use keylane_harness::faults::{read_frame, write_frame};
-
-    use super::*;
-
-    /// Starts a server that sends back what it receives, and a relay in front of it.
-    fn echo_behind(link: &Arc<Link>) -> (String, Relay) {
-        let echo = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let server = echo.local_addr().unwrap().to_string();
-        thread::spawn(move || {
-            for stream in echo.incoming().flatten() {
-                thread::spawn(move || io::copy(&mut &stream, &mut &stream));
-            }
-        });
-        let relay = Relay::start(Broker::Rocketmq, &[&server], link).unwrap();
-        (server, relay)
-    }
-
-    fn connect(relay: &Relay) -> TcpStream {
-        TcpStream::connect(relay.address()).unwrap()
-    }
-
-    fn exchange(client: &TcpStream, frame: &[u8]) -> io::Result<Vec<u8>> {
-        write_frame(client, frame)?;
-        read_frame(client)
-    }
-
-    #[test]
-    fn frames_arrive_late_and_in_order_and_only_routes_are_changed() {
-        let round_trip = Duration::from_millis(40);
-        let link = Link::unlimited(round_trip);
-        let (server, relay) = echo_behind(&link);
-        let route = |address: &str| format!("\0\0\0\x02{{}}{{\"0\":\"{address}\"}}").into_bytes();
-        let messages = format!("\0\0\0\x02{{}}\0\"{server}\"").into_bytes();
-
-        let start = Instant::now();
-        let client = connect(&relay);
-        write_frame(&client, &route(&server)).unwrap();
-        write_frame(&client, &messages).unwrap();
-        assert_eq!(read_frame(&client).unwrap(), route(&relay.address()));
-        assert!(start.elapsed() >= 2 * round_trip, "a handshake and a request");
-        assert_eq!(read_frame(&client).unwrap(), messages);
-        assert!(link.bytes() > 2 * messages.len() as u64);
-    }
-
-    #[test]
-    fn a_limited_link_is_shared_and_delivers_long_frames_intact() {
-        let (_, relay) = echo_behind(&Link::limited(Duration::ZERO, 8));
-        let frame: Vec<_> = (0..=250).cycle().take(100_000).collect();
-        let start = Instant::now();
-        thread::scope(|scope| {
-            for _ in 0..3 {
-                scope.spawn(|| assert_eq!(exchange(&connect(&relay), &frame).unwrap(), frame));
-            }
-        });
-        assert!(start.elapsed() >= Duration::from_millis(250), "300 kB at 1 MB/s");
-    }
-
-    #[test]
-    fn other_requests_overtake_a_slow_pull() {
-        let (_, relay) = echo_behind(&Link::unlimited(Duration::ZERO));
-        relay.delay_pulls(Some(SlowPulls { percent: 100, delay: Duration::from_secs(1) }));
-        let client = connect(&relay);
-        let pull = b"\0\0\0\x0b{\"code\":11,";
-        let commit = b"\0\0\0\x0b{\"code\":15,";
-        write_frame(&client, pull).unwrap();
-        assert_eq!(exchange(&client, commit).unwrap(), commit);
-        assert_eq!(read_frame(&client).unwrap(), pull);
-    }
-
-    #[test]
-    fn a_cut_delays_established_connections_and_fails_new_ones() {
-        let (server, relay) = echo_behind(&Link::unlimited(Duration::ZERO));
-        let established = connect(&relay);
-        exchange(&established, b"a").unwrap();
-        relay.cut(&[&server]);
-        let new = connect(&relay);
-        for client in [&new, &established] {
-            client.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
-            exchange(client, b"b").unwrap_err();
-            client.set_read_timeout(None).unwrap();
-        }
-        relay.mend();
-        assert_eq!(read_frame(&established).unwrap(), b"b");
-        read_frame(&new).unwrap_err();
-    }
-
-    #[test]
-    fn a_closed_connection_makes_room_for_another() {
-        let (_, relay) = echo_behind(&Link::limited(Duration::ZERO, 1));
-        relay.limit_connections(1);
-        let first = connect(&relay);
-        exchange(&first, b"a").unwrap();
-        exchange(&connect(&relay), b"b").unwrap_err();
-        // The response would occupy the link for eight seconds.
-        write_frame(&first, &vec![0; 1_000_000]).unwrap();
-        drop(first);
-        let deadline = Instant::now() + Duration::from_secs(60);
-        while exchange(&connect(&relay), b"c").is_err() {
-            assert!(Instant::now() < deadline);
-            thread::sleep(Duration::from_millis(10));
-        }
-        assert!(relay.0.link.bytes() < 2_000_000, "most of the response was never sent");
-    }
-}
+mod tests;

@@ -1,30 +1,28 @@
 //! The processes of one consumer group, and what they report.
 
 mod launcher;
+mod report;
 
-use std::collections::BTreeMap;
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufReader, Write};
 use std::process::{Child, ExitStatus};
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
-use keylane_lab_member::{
-    CALLED, Call, HURRY, LOST, Listener, NOT_READY, Program, READY, STARTED, now_us,
-};
 use parking_lot::{Mutex, MutexGuard};
 use xtask::brokers::Broker;
 use xtask::outcome::{Ended, Failure};
 
 use crate::brokers::{Brokers, unique_name};
-use launcher::Seat;
-pub(crate) use launcher::{Client, ClientIds, Launcher, Pace, Setup};
+use crate::protocol::{HURRY, Health, Listener, Program, now_us};
+pub(crate) use launcher::{Client, ClientIds, Launcher, Pace, Seat, Setup};
+pub(crate) use report::Report;
 
 /// The number of shards of the README's program.
 pub(crate) const SHARDS: usize = 64;
 
 /// The timeout of each wait. It covers a slow call, followed by the expiry of a RocketMQ lock.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The member processes of one consumer group. Dropping it kills those that still run.
@@ -36,30 +34,19 @@ pub(crate) struct Group<'a> {
 
 /// A member's index in its group.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct MemberId(usize);
+pub(crate) struct MemberId(pub(crate) usize);
 
 struct Process {
     child: Child,
+    client: Client,
+    seat: usize,
     /// The thread that reads the process's output. `None` once the output has been read.
     reader: Option<JoinHandle<()>>,
     report: Arc<Mutex<Report>>,
 }
 
-/// What one member has printed.
-#[derive(Default)]
-pub(crate) struct Report {
-    /// When the member started its client, which excludes a JVM's start-up.
-    pub(crate) started_us: u64,
-    /// When the member was told to stop.
-    pub(crate) stopped_us: Option<u64>,
-    /// When the member became ready, or not ready.
-    pub(crate) readiness: Vec<(u64, bool)>,
-    pub(crate) lost_locks: usize,
-    pub(crate) has_called: bool,
-    pub(crate) calls: Vec<Call>,
-    /// The start times of the member's first and last call in each queue.
-    pub(crate) queues: BTreeMap<u32, (u64, u64)>,
-}
+/// A process that has received SIGSTOP, and continues when this is dropped.
+pub(crate) struct Frozen(u32);
 
 impl<'a> Group<'a> {
     /// Prepares a new group on the brokers.
@@ -76,7 +63,7 @@ impl<'a> Group<'a> {
             Client::State => program.state_topic = Some(format!("{}-state", program.group)),
             Client::Control => program.stops_at_once = true,
             Client::Loop => program.listener = Listener::PlainLoop,
-            Client::Level | Client::Java | Client::Kafka => {}
+            Client::Level | Client::Java | Client::Kafka | Client::Parallel => {}
         }
         brokers.prepare_group(program)?;
         Ok(Self { launcher, setup, members: Vec::new() })
@@ -86,9 +73,30 @@ impl<'a> Group<'a> {
         &self.setup.program
     }
 
-    /// Returns the oldest member that has been neither stopped nor killed.
-    pub(crate) fn oldest(&self) -> Option<MemberId> {
-        self.members.iter().position(Process::should_run).map(MemberId)
+    /// Returns the members that have been neither stopped nor killed, oldest first.
+    pub(crate) fn staying(&self) -> Vec<MemberId> {
+        (0..self.members.len()).filter(|it| self.members[*it].should_run()).map(MemberId).collect()
+    }
+
+    /// Returns whether a member that was told to stop still runs.
+    pub(crate) fn is_anyone_leaving(&self) -> bool {
+        let runs = |member: &Process| member.reader.as_ref().is_some_and(|it| !it.is_finished());
+        self.members.iter().any(|member| !member.should_run() && runs(member))
+    }
+
+    /// Returns the health of the staying members.
+    pub(crate) fn health(&self) -> Vec<Health> {
+        self.staying().into_iter().map(|member| self.report(member).health.clone()).collect()
+    }
+
+    /// Returns the seat of the next member.
+    pub(crate) fn next_seat(&self) -> Seat {
+        let (address, client) = (self.program().address.clone(), self.setup.client);
+        Seat { address, client, number: self.members.len(), pace: Pace::OfCase }
+    }
+
+    pub(crate) fn seat_of(&self, member: MemberId) -> usize {
+        self.members[member.0].seat
     }
 
     pub(crate) fn has_called(&self) -> bool {
@@ -103,22 +111,21 @@ impl<'a> Group<'a> {
     }
 
     pub(crate) fn start(&mut self, pace: Pace) -> Ended<MemberId> {
-        self.start_at(&self.program().address.clone(), pace)
+        self.start_in(&Seat { pace, ..self.next_seat() })
     }
 
-    /// Starts a member that reaches the cluster through this address.
-    pub(crate) fn start_at(&mut self, address: &str, pace: Pace) -> Ended<MemberId> {
+    pub(crate) fn start_in(&mut self, seat: &Seat) -> Ended<MemberId> {
         let index = self.members.len();
-        let seat = Seat { address, index, pace };
-        let child = self.launcher.spawn(&self.setup, &seat);
+        let child = self.launcher.spawn(&self.setup, index, seat);
         let mut child = child.map_err(|error| Failure::other("start a member", error))?;
         let output = child.stdout.take().map(BufReader::new);
         let report = Arc::<Mutex<Report>>::default();
         let shared = Arc::clone(&report);
-        let keyed_queues = self.setup.keyed_queues;
-        let reader =
-            output.map(|output| thread::spawn(move || read(output, keyed_queues, &shared)));
-        self.members.push(Process { child, reader, report });
+        let (client, keyed_queues) = (seat.client, self.setup.keyed_queues);
+        let reader = output.map(|output| {
+            thread::spawn(move || report::read(output, client.is_java(), keyed_queues, &shared))
+        });
+        self.members.push(Process { child, client, seat: seat.number, reader, report });
         Ok(MemberId(index))
     }
 
@@ -160,7 +167,7 @@ impl<'a> Group<'a> {
     pub(crate) fn begin_stop(&mut self, member: MemberId) -> Ended {
         let process = &mut self.members[member.0];
         process.report.lock().stopped_us = Some(now_us());
-        if self.setup.client.is_keylane() {
+        if process.client.is_keylane() && self.setup.program.tuning.is_none() {
             return signal("TERM", process.child.id());
         }
         drop(process.child.stdin.take());
@@ -187,6 +194,18 @@ impl<'a> Group<'a> {
     /// Sends SIGKILL, and reads the rest of the member's output.
     pub(crate) fn kill(&mut self, member: MemberId) {
         self.members[member.0].kill();
+        self.report(member).was_killed = true;
+    }
+
+    pub(crate) fn freeze(&self, member: MemberId) -> Ended<Frozen> {
+        let frozen = Frozen::new(self.members[member.0].child.id())?;
+        self.report(member).frozen_us.push(now_us());
+        Ok(frozen)
+    }
+
+    /// Returns whether each member is one of Keylane's.
+    pub(crate) fn are_keylane(&self) -> Vec<bool> {
+        self.members.iter().map(|member| member.client.is_keylane()).collect()
     }
 
     /// The offset in each queue below which the group has to finish every message: `margin` past
@@ -211,25 +230,32 @@ impl<'a> Group<'a> {
         }
     }
 
-    /// Makes all further calls succeed at once, and then acts as [`wait_for`](Self::wait_for).
+    /// Makes all further calls succeed at once, and [waits for](Self::wait_for) the messages below the
+    /// target offsets.
     pub(crate) fn drain(&mut self, targets: &[u64]) -> Ended<u64> {
         self.tell(HURRY);
-        self.wait_for(targets, WAIT_TIMEOUT)
+        self.wait_for(
+            targets.iter().map(|end| (0..*end).map(|_| true).collect()).collect(),
+            WAIT_TIMEOUT,
+        )
     }
 
-    /// Waits until all messages below the target offsets are finished, or none has been for the
-    /// time `patience`. Returns how many are missing.
-    pub(crate) fn wait_for(&mut self, targets: &[u64], patience: Duration) -> Ended<u64> {
-        let mut is_missing: Vec<Vec<bool>> =
-            targets.iter().map(|target| (0..*target).map(|_| true).collect()).collect();
-        let mut missing: u64 = targets.iter().sum();
+    /// Waits until the messages that are marked by their queue and offset are finished, or none has
+    /// been for the time `patience`. Returns how many are missing.
+    pub(crate) fn wait_for(
+        &mut self,
+        mut is_missing: Vec<Vec<bool>>,
+        patience: Duration,
+    ) -> Ended<u64> {
+        let mut missing = is_missing.iter().flatten().filter(|it| **it).count() as u64;
         let mut seen = vec![0; self.members.len()];
         let mut progress = Instant::now();
         self.until_within("the remaining messages", Duration::MAX, |group| {
             for (report, seen) in group.reports().zip(&mut seen) {
                 for call in report.calls[*seen..].iter().filter(|call| !call.has_failed()) {
                     let offset = usize::try_from(call.offset).unwrap_or(usize::MAX);
-                    let flag = is_missing[call.queue as usize].get_mut(offset);
+                    let flag =
+                        is_missing.get_mut(call.queue as usize).and_then(|it| it.get_mut(offset));
                     if flag.is_some_and(std::mem::take) {
                         missing -= 1;
                         progress = Instant::now();
@@ -261,42 +287,39 @@ impl<'a> Group<'a> {
     ) -> Ended {
         let start = Instant::now();
         while !holds(self) {
-            let mut running = self.members.iter_mut().filter(|member| member.should_run());
-            let why = match running.find_map(|member| member.child.try_wait().ok().flatten()) {
-                Some(status) => format!("a member has ended with {status}"),
-                None if start.elapsed() > timeout => format!("not within {timeout:?}"),
-                None => {
-                    thread::sleep(POLL_INTERVAL);
-                    continue;
-                }
-            };
-            return Err(Failure::Broken(format!("wait for {what}: {why}")));
+            self.require_running()
+                .map_err(|it| Failure::Broken(format!("wait for {what}: {it}")))?;
+            if start.elapsed() > timeout {
+                return Err(Failure::Broken(format!("wait for {what}: not within {timeout:?}")));
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+        Ok(())
+    }
+
+    /// Fails if a member has ended by itself.
+    pub(crate) fn require_running(&mut self) -> Ended {
+        for (index, member) in self.members.iter_mut().enumerate().filter(|it| it.1.should_run()) {
+            if let Ok(Some(status)) = member.child.try_wait() {
+                let log = self.launcher.last_log_line(&self.setup, index);
+                return Err(Failure::Broken(format!(
+                    "member {index} has ended with {status}: {log}"
+                )));
+            }
         }
         Ok(())
     }
 }
 
-/// Reads a member's output into its report. Ignores unknown lines, which a client library may
-/// print.
-fn read(output: impl BufRead, keyed_queues: Option<u32>, report: &Mutex<Report>) {
-    for line in output.lines().map_while(Result::ok) {
-        let mut report = report.lock();
-        if let Some(mut call) = Call::parse(&line) {
-            if let Some(queues) = keyed_queues {
-                call.queue = u32::try_from(call.key % u64::from(queues)).expect("below a u32");
-            }
-            let (first, last) = report.queues.entry(call.queue).or_insert((u64::MAX, 0));
-            (*first, *last) = (call.start_us.min(*first), call.start_us.max(*last));
-            report.calls.push(call);
-        } else if line == STARTED {
-            report.started_us = now_us();
-        } else if line == CALLED {
-            report.has_called = true;
-        } else if line == READY || line == NOT_READY {
-            report.readiness.push((now_us(), line == READY));
-        } else if line == LOST {
-            report.lost_locks += 1;
-        }
+impl Frozen {
+    pub(crate) fn new(pid: u32) -> Ended<Self> {
+        signal("STOP", pid).map(|()| Self(pid))
+    }
+}
+
+impl Drop for Frozen {
+    fn drop(&mut self) {
+        _ = signal("CONT", self.0);
     }
 }
 

@@ -2,6 +2,8 @@
 
 mod degraded;
 mod handover;
+mod idle;
+mod waiting;
 mod workloads;
 
 use std::fmt::Display;
@@ -17,9 +19,11 @@ use xtask::outcome::{Ended, Failure};
 pub fn run(run: &LabRun) -> Ended {
     let suite = match run.flags.suite {
         Suite::Workloads => return workloads::run(run),
-        Suite::Handover if run.flags.quick => {
-            return Err(Failure::usage("handover takes no --quick"));
+        Suite::Handover | Suite::Waiting | Suite::Idle if run.flags.quick => {
+            return Err(Failure::usage("only workloads and degraded take --quick"));
         }
+        Suite::Waiting => waiting::run,
+        Suite::Idle => idle::run,
         Suite::Handover => handover::run,
         Suite::Degraded => degraded::run,
     };

@@ -67,7 +67,7 @@ pub(crate) fn open_on(
         }
         Err(error) if error.is_damaged() => {
             return Err(Error::damaged(format!(
-                "{error}; `Options::repair` recovers what is intact"
+                "{error}; `keylane log repair`, or the option `repair`, recovers what is intact"
             )));
         }
         opened => opened?,

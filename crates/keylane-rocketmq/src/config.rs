@@ -111,8 +111,8 @@ impl Config {
     /// (`"a || b"`). A tag may contain letters, digits and any of `-_.:/`. For anything else, use
     /// [`subscribe_tags`](Self::subscribe_tags) or [`subscribe_sql`](Self::subscribe_sql).
     ///
-    /// Tags are case-sensitive, and the group commits past the messages that do not match. The log
-    /// warns about a filter that skips 1,000 messages before its first match.
+    /// Tags are case-sensitive, and the group commits past the messages that do not match. Once a
+    /// filter has skipped 1,000 messages without a match, health lists an error until its first one.
     ///
     /// All members of a group must have the same subscriptions. A mismatch is a health problem, but
     /// the members stay ready, so that a deploy can change them. A member pauses a topic while a
@@ -254,10 +254,15 @@ impl Config {
         self
     }
 
-    /// How often an idle or paused queue checks whether an operator has reset the group's offset,
-    /// 50 ms to 10 min. Default 900 ms, so that a reset is noticed within a second. Each check
-    /// costs one or two small requests per queue. At the same interval, the member looks up the
-    /// stored offset of one queue, to detect another consumer that commits without taking locks.
+    /// How often the member checks whether an operator has reset the group's offsets, 50 ms to
+    /// 10 min. Default 900 ms, so that a topic's reset is noticed within a second.
+    ///
+    /// A check costs one or two small requests. It covers each paused queue, and one idle queue of
+    /// each topic and broker. A reset of only another idle queue is noticed when that queue's
+    /// [long poll](Self::hold) ends, or after ten intervals.
+    ///
+    /// At the same interval, the member looks up the stored offset of one queue, to detect another
+    /// consumer that commits without taking locks.
     #[must_use]
     pub fn check_every(mut self, interval: Duration) -> Self {
         self.check_every = interval;

@@ -50,7 +50,13 @@ pub fn pull(bytes: &[u8]) {
     let mut keys = KeyRules::default();
     keys.set_default(KeyFrom::FirstKey);
     let unreadable = Unreadable::AsStored;
-    let decoder = Decoder { keys, tags: HashSet::new(), has_sql: false, unreadable };
+    let decoder = Decoder {
+        keys,
+        tags: HashSet::new(),
+        has_sql: false,
+        unreadable,
+        problems: keylane_source::ProblemReporter::default(),
+    };
     let queue = QueueId::on_broker("t", "a", 0);
     let asked = Position::from(keylane_source::Offset::ZERO);
     let Ok(Pulled::Found(found)) = decoder.read(&frame, queue, asked, Gaps::Accept, 1 << 20) else {

@@ -12,6 +12,7 @@
 //! | `offsets` | lookups, seeks, start positions, commits and resets |
 //! | `locks` | when a queue's lock may be requested and released |
 //! | `status` | whether errors make the member unready |
+//! | `impairments` | which conditions of a working member health lists |
 //! | `admin` | the responses to an operator's tools |
 //! | `handover` | which commit metadata a new owner gets from the state topic |
 //!
@@ -30,7 +31,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, unbounded};
-use keylane_source::{FetchLimits, QueueId, SourceError, SourceEvent, SourceWaker};
+use keylane_source::{
+    FetchLimits, ProblemReporter, QueueId, SourceError, SourceEvent, SourceWaker,
+};
 
 use crate::channel::receive;
 use crate::client::{Client, now_ms};
@@ -47,6 +50,7 @@ use group::rosters::Rosters;
 use group::subscriptions::{Subscriptions, subscription_mark};
 use handover::Handover;
 pub use handover::withdraw;
+use impairments::Impairments;
 use inbox::{Incoming, RequestHandler, Waker};
 use locks::{Locks, UnlockHolds};
 use offsets::Offsets;
@@ -63,6 +67,7 @@ pub(crate) mod fetch;
 mod filter_watch;
 mod group;
 mod handover;
+mod impairments;
 mod inbox;
 mod interface;
 mod locks;
@@ -94,6 +99,8 @@ pub struct RocketMqSource {
     queue_keys: QueueKeyWatch,
     filters: FilterWatch,
     outputs: Box<Outputs>,
+    problems: ProblemReporter,
+    impairments: Impairments,
 }
 
 pub(crate) struct Member {
@@ -116,8 +123,8 @@ pub(crate) struct Member {
     locks: Locks,
     subscriptions: Subscriptions,
     started_ms: i64,
-    /// The error to report while another member has different subscriptions.
-    mismatch: Option<SourceError>,
+    /// The problem while another member has different subscriptions.
+    mismatch: Option<String>,
     /// The error to report while another member has the same client id.
     twin: Option<SourceError>,
     queues: HashMap<QueueId, Queue>,
@@ -142,9 +149,10 @@ impl RocketMqSource {
     /// The configuration is invalid; the error names the option.
     pub fn new(config: Config) -> Result<Self, Error> {
         config.validate()?;
-        let queue_keys = QueueKeyWatch::new(&config);
+        let problems = ProblemReporter::default();
+        let queue_keys = QueueKeyWatch::new(&config, problems.clone());
         let order = QueueOrder::new(&config.keys);
-        let filters = FilterWatch::new(&config);
+        let filters = FilterWatch::new(&config, problems.clone());
         let (outbox, inbox) = unbounded();
         let handler = RequestHandler { group: config.group.clone(), outbox: outbox.clone() };
         let name_servers = config.name_servers.clone();
@@ -161,9 +169,9 @@ impl RocketMqSource {
         let wake = outbox.clone();
         let holds = UnlockHolds::new(move || drop(wake.send(Incoming::Woken)));
         let member = Member {
-            group: Group::new(&config, client_id.clone(), Instant::now()),
+            group: Group::new(&config, client_id.clone(), problems.clone(), Instant::now()),
             assignment: Assignment::default(),
-            fetcher: Fetcher::new(&config, &subscriptions, Instant::now()),
+            fetcher: Fetcher::new(&config, &subscriptions, &problems, Instant::now()),
             offsets: Offsets::default(),
             locks: Locks::new(config.lock_lease, own_id, unique_id, holds),
             trace: config.traces.then(|| Trace::start(&config, random())).transpose()?,
@@ -192,7 +200,16 @@ impl RocketMqSource {
         };
         let keys = member.config.keys.clone();
         let outputs = Box::new(Outputs::new(member.client.sibling(), keys, member.source_waker()));
-        Ok(Self { member: Box::new(member), handover: None, order, queue_keys, filters, outputs })
+        Ok(Self {
+            member: Box::new(member),
+            handover: None,
+            order,
+            queue_keys,
+            filters,
+            outputs,
+            problems,
+            impairments: Impairments::default(),
+        })
     }
 
     /// Returns this member's client id.

@@ -12,7 +12,7 @@ use crate::client::{PRODUCER_GROUP, Transfers, now_ms};
 use crate::dead_letter::copy_for_redrive;
 use crate::filter::Filter;
 use crate::key::KeyRules;
-use crate::source::fetch::decode::{Decoder, Gaps, Pulled};
+use crate::source::fetch::decode::{Decoder, Gaps, Pulled, log_problems};
 use crate::wire::code::response;
 use crate::wire::frame::NO_REMARK;
 use crate::wire::properties::KEYS;
@@ -47,6 +47,7 @@ impl RocketMqTopics {
     /// Uses this client's connections and credentials.
     pub fn new(client: Client) -> Self {
         let decoder = Decoder {
+            problems: log_problems(),
             keys: KeyRules::default(),
             tags: HashSet::new(),
             has_sql: false,

@@ -1,4 +1,4 @@
-//! A service that posts the messages of two topics to the HTTP API at `API`, as the README shows.
+//! A service that posts the messages of two topics to the HTTP API at `API`, and classifies its errors.
 //! `NOTIFY_GROUP` and `NOTIFY_KAFKA__SERVERS` or `NOTIFY_ROCKETMQ__SERVERS` select its source.
 
 use keylane_service::{BoxError, Call, Permanent, Route, Service, Throttled, Unavailable};

@@ -1,97 +1,150 @@
 // The group view of the page. With a state topic, a member's response covers the whole group.
 
-import { NONE, Table, count, duration, perSecond, setText, utc, words } from "./widgets.js";
-
-const $ = (selector) => document.querySelector(selector);
-const number = (label, value, format = count) => ({ label, kind: "number", text: (it) => format(value(it)) });
+import { confirmPause } from "./actions.js";
+import { isGroup, status } from "./api.js";
+import { expiry, rate, since } from "./describe.js";
+import {
+  $, NONE, Table, button, byName, count, duration, number, perSecond, setText, words,
+} from "./widgets.js";
 
 /** History samples are five seconds apart. A distance above this is drawn as a gap. */
 const GAP_MS = 7500;
-const [KEY_HEAD, KEY_TAIL] = [9, 15];
 
-let group = null;
-let names = new Map();
+/** The live and the missing members by id, each with a `name`. */
+let members = new Map();
 
 /** Returns a member's host name, plus the start of its id if several members share the host. */
-export const memberName = (id) => (id == null ? "No owner" : names.get(id) ?? id);
+export const memberName = (id) => (id == null ? "No owner" : members.get(id)?.name ?? id);
 
-const version = ({ member }) => `${member.version || "unknown"}${member.commit ? ` (${member.commit})` : ""}`;
+const version = ({ member }) =>
+  `${member.version || "unknown"}${member.commit ? ` (${member.commit})` : ""}`;
 
 /** The distinct versions in the status of a member or a group. */
-export const versions = (status) => [...new Set((status.members ?? [status]).map(version))].sort();
+export const versions = (of) => [...new Set((of.members ?? [of]).map(version))].sort();
 
 /** Adds fields to the group's response, so that the page can treat it as one member's status. */
 export function adopt(next) {
-  group = next;
-  const hosts = next.members.map((it) => it.member.host);
+  const missing = (next.missing_members ?? []).map((row) => ({ ...row, isMissing: true }));
+  const all = [...next.members, ...missing];
+  const hosts = all.map(({ member }) => member.host);
   const isUnique = (host) => host && hosts.indexOf(host) === hosts.lastIndexOf(host);
-  names = new Map(next.members.map(({ member: { id, host } }) => [id, isUnique(host) ? host : `${host} ${id.slice(0, 6)}`]));
-  const paused = new Set(next.state_topic.pauses.map((it) => it.queue));
-  next.partitions = next.partitions.map((it) => ({ finished_above: 0, in_flight: 0, ...it, paused: paused.has(it.queue) || it.paused }));
+  members = new Map();
+  for (const row of all) {
+    const { id, host } = row.member;
+    const name = isUnique(host) ? host : `${host} ${id.slice(0, 6)}`;
+    // Without the state topic, this member cannot tell what the others do.
+    const isUnknown = !next.state_topic.available && id !== next.member.id;
+    members.set(id, { ...row, name, isUnknown });
+  }
+  const paused = new Set(next.state_topic.pauses.map(({ queue }) => queue));
+  next.partitions = next.partitions.map((row) => (
+    { finished_above: 0, in_flight: 0, ...row, paused: paused.has(row.queue) || row.paused }
+  ));
   for (const incident of next.incidents ?? []) {
-    const { members, what } = incident;
-    if (members.length) incident.what = `${members.length > 1 ? `${members.length} members` : memberName(members[0])}: ${what}`;
+    const { members: ids, what } = incident;
+    const who = ids.length > 1 ? `${ids.length} members` : memberName(ids[0]);
+    if (ids.length > 0) incident.what = `${who}: ${what}`;
   }
 }
 
 export function history({ history }) {
-  return history.flatMap((it, n) => {
-    const sample = { ...it, time: it.time_ms };
-    return n > 0 && it.time_ms - history[n - 1].time_ms > GAP_MS ? [{ time: it.time_ms - 1 }, sample] : [sample];
+  return history.flatMap((point, n) => {
+    const sample = { ...point, time: point.time_ms };
+    const followsGap = n > 0 && point.time_ms - history[n - 1].time_ms > GAP_MS;
+    return followsGap ? [{ time: point.time_ms - 1 }, sample] : [sample];
   });
 }
 
-/** Shortens a long key but keeps its end, because keys such as URLs often differ only there. */
-export function withEnd(name, hex) {
-  const characters = Array.from(name);
-  if (characters.length <= KEY_HEAD + KEY_TAIL + 1) return name;
-  const bytes = hex && Uint8Array.from(hex.match(/../g), (pair) => parseInt(pair, 16));
-  const whole = bytes ? Array.from(new TextDecoder().decode(bytes)) : characters;
-  return `${characters.slice(0, KEY_HEAD).join("")}…${whole.slice(-KEY_TAIL).join("")}`;
+export const changed = (entry) => (entry.changed_ms ? `${since(entry.changed_ms)} ago` : NONE);
+
+/** Marks a key or a partition whose report is no longer updated. */
+export function oldReport({ member: id, reported_ago: ofFormerOwner }) {
+  const owner = members.get(id);
+  const seconds = ofFormerOwner ?? (owner?.isUnknown ? owner.silent_for : null);
+  return seconds == null ? null : `reported ${duration(seconds)} ago`;
 }
 
-export const changed = (it) => (it.changed_ms ? `${duration(Math.max(1, (group.time_ms - it.changed_ms) / 1000))} ago` : NONE);
-export const expiry = (it) => it.expires_ms && `Until ${utc(it.expires_ms)}`;
+export const ownerColumn = {
+  label: "Owner",
+  kind: "name",
+  text: (row) => memberName(row.member),
+  note: oldReport,
+  tone: (row) => row.member == null && "bad",
+  shown: isGroup,
+};
 
-function memberState({ health, paused, held_for, breaker, problems_total, notices_total }) {
+/** Returns the reason and the expiry of a limit in the state topic, to follow its value. */
+export function limitNote(name) {
+  const stored = status.state_topic?.limits.find((limit) => limit.name === name) ?? {};
+  return [stored.reason, expiry(stored)].filter(Boolean).map((part) => ` · ${part}`).join("");
+}
+
+function memberState(row) {
+  const { health, paused, held_for, breaker, problems_total, notices_total } = row;
+  if (row.isMissing) return ["Missing", "bad"];
+  if (row.isUnknown) return ["Unknown", "plain"];
   if (!health.live) return [health.source === "closed" ? "Stopped" : "Not live", "bad"];
   if (!health.ready) return [health.source === "joining" ? "Joining" : "Not ready", "bad"];
   if (breaker.state !== "closed") return [`Breaker ${breaker.state}`, "bad"];
   if (paused || held_for != null) return [paused ? "Paused" : "Held", "warn"];
-  return problems_total > (notices_total ?? 0) ? ["Degraded", "warn"] : [words(health.source === "idle" ? "idle" : "healthy"), ""];
+  if (problems_total > (notices_total ?? 0)) return ["Degraded", "warn"];
+  return [words(health.source === "idle" ? "idle" : "healthy"), ""];
 }
 
-const memberTable = new Table($("#members"), (it) => it.member.id, [
-  { label: "Member", kind: "name", text: (it) => memberName(it.member.id) },
-  { label: "State", text: (it) => memberState(it)[0], tone: (it) => memberState(it)[1] },
-  { label: "Version", text: version, shown: () => versions(group).length > 1 },
-  number("Partitions", (it) => it.partitions),
-  number("Unfinished", (it) => it.gauges.unfinished),
-  number("Running", (it) => it.gauges.running),
-  number("Keys waiting", (it) => it.gauges.keys_waiting),
-  { ...number("Rate share", (it) => it.rate_share, perSecond), shown: () => group.state_topic.group_rate_limit != null },
-  number("Up for", (it) => Math.max(1, (it.time_ms - it.member.started_ms) / 1000), duration),
+/** A column from the member's report, which is dimmed if the report is old. */
+const reported = (...column) => ({
+  ...number(...column),
+  tone: (row) => (row.isMissing || row.isUnknown) && "plain",
+});
+
+const lastSeen = (seconds) => (seconds >= 2 ? `${duration(seconds)} ago` : "now");
+const uptime = (row) => Math.max(1, (row.time_ms - row.member.started_ms) / 1000);
+
+const memberTable = new Table($("#members"), (row) => row.member.id, [
+  { label: "Member", kind: "name", text: (row) => row.name },
+  { label: "State", text: (row) => memberState(row)[0], tone: (row) => memberState(row)[1] },
+  { label: "Last seen", text: (row) => lastSeen(row.silent_for) },
+  { label: "Version", text: version, shown: () => versions(status).length > 1 },
+  reported("Partitions", (row) => row.partitions),
+  reported("Unfinished", (row) => row.gauges.unfinished),
+  reported("Running", (row) => row.gauges.running),
+  reported("Keys waiting", (row) => row.gauges.keys_waiting),
+  {
+    ...reported("Rate share", (row) => row.rate_share, perSecond),
+    shown: () => status.state_topic.group_rate_limit != null,
+  },
+  reported("Up for", uptime, duration),
 ], renderGroup);
 
-const letterTable = new Table($("#letters"), (it, n) => n, [
-  number("Letters", (it) => it.count),
-  { label: "Tenant", kind: "key", text: (it) => it.tenant || NONE },
-  { label: "Reason", kind: "prose", text: (it) => it.reason },
+const pauseTable = new Table($("#pauses"), (pause) => pause.queue, [
+  { label: "Applies to", kind: "name", text: (pause) => pause.queue ?? "The whole group" },
+  { label: "Lasts", text: (pause) => expiry(pause) || "Until it is resumed" },
+  { label: "Changed", text: changed },
+  { label: "Reason", kind: "prose", text: (pause) => pause.reason ?? NONE },
+  button(() => "Resume", (pause) => confirmPause(true, pause.queue)),
 ], renderGroup);
 
-const byName = new Intl.Collator("en", { numeric: true });
+const letterTable = new Table($("#letters"), (row, n) => n, [
+  number("Letters", (row) => row.count),
+  { label: "Tenant", kind: "key", text: (row) => row.tenant || NONE },
+  { label: "Reason", kind: "prose", text: (row) => row.reason },
+], renderGroup);
 
 export function renderGroup() {
-  const { members, dead_letters_by: letters, state_topic: topic } = group;
+  const { dead_letters_by: letters, state_topic: topic } = status;
   for (const node of document.querySelectorAll(".of-group")) node.hidden = false;
-  const rank = (it) => ["bad", "warn", ""].indexOf(memberState(it)[1]);
-  members.sort((a, b) => rank(a) - rank(b) || byName.compare(memberName(a.member.id), memberName(b.member.id)));
-  setText($("#members .count"), count(members.length));
-  memberTable.showAll(members, "No member has reported.");
+  const rank = (row) => ["bad", "plain", "warn", ""].indexOf(memberState(row)[1]);
+  const rows = [...members.values()];
+  rows.sort((one, other) => rank(one) - rank(other) || byName.compare(one.name, other.name));
+  const live = status.members.length;
+  const missing = rows.length > live ? `, and ${count(rows.length - live)} missing` : "";
+  setText($("#members .count"), count(live) + missing);
+  memberTable.showAll(rows, "No member has reported.");
+  $("#pauses").hidden = topic.pauses.length === 0;
+  pauseTable.showAll(topic.pauses, "");
   $("#letters").hidden = letters.length === 0;
   letterTable.showAll(letters, "");
-  const rate = (limit) => (limit ? `${limit.per_second}/s` : "None");
-  setText($("#group-rate-limit"), rate(topic.group_rate_limit));
-  setText($("#group-tenant-rate-limit"), rate(topic.group_tenant_rate_limit));
-  $("#blocked input").placeholder = "Part of a key";
+  for (const name of ["group_rate_limit", "group_tenant_rate_limit"]) {
+    setText($(`#${name.replaceAll("_", "-")}`), rate(topic[name]) + limitNote(name));
+  }
 }

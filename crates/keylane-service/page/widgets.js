@@ -6,15 +6,38 @@ export const PAGE_ROWS = 10;
 export const HISTORY_MS = 10 * 60 * 1000;
 const GROUP_HISTORY_MS = 15 * 60 * 1000;
 export const NONE = "–";
+/** The number of characters at the end of a long key that are always visible. */
+const TAIL = 15;
+
+export const $ = (selector) => document.querySelector(selector);
+export const byName = new Intl.Collator("en", { numeric: true });
 
 // Text
 
 const CONTROLS = /[\p{Cc}\u2028-\u202e\u2066-\u2069]/gu;
 
+const escaped = (value) =>
+  String(value ?? "").replace(CONTROLS, (c) => `\\u{${c.codePointAt(0).toString(16)}}`);
+
 /** Escapes control characters. Leaves an unchanged node alone, so that a selection survives. */
 export function setText(node, value) {
-  const text = String(value ?? "").replace(CONTROLS, (c) => `\\u{${c.codePointAt(0).toString(16)}}`);
+  const text = escaped(value);
   if (node.textContent !== text) node.textContent = text;
+}
+
+/** Lets a long key be cut in its middle, because keys such as URLs often differ only at the end. */
+function setKey(cell, value) {
+  const text = escaped(value);
+  if (cell.textContent === text) return;
+  const characters = Array.from(text);
+  if (characters.length <= TAIL) return setText(cell, text);
+  const start = element("span", "start", characters.slice(0, -TAIL).join(""));
+  cell.replaceChildren(start, element("span", "tail", characters.slice(-TAIL).join("")));
+}
+
+function setNoted(cell, text, note) {
+  setText(cell, text);
+  if (note) cell.append(element("small", "", note));
 }
 
 export function element(tag, className = "", text = "") {
@@ -43,9 +66,13 @@ export function duration(seconds) {
 
 // Tables
 
+export const number = (label, value, format = count) =>
+  ({ label, kind: "number", text: (item) => format(value(item)) });
+export const button = (text, act) => ({ label: "", kind: "action", text, act });
+
 /**
- * A table with a pager. A column has a `label`, a `kind` (its class), and `text` or `draw`; `tone` adds
- * a colour, `title` a tooltip, `shown` can hide it, and `act` makes it a button.
+ * A table with a pager. A column has a `label`, a `kind` (its class), and `text` or `draw`; `tone`
+ * adds a colour, `note` a second line, `shown` can hide it, and `act` makes it a button.
  */
 export class Table {
   #section; #columns; #identify; #headers;
@@ -134,9 +161,15 @@ export class Table {
       cell.className = `${column.kind ?? ""} ${column.tone?.(item) ?? ""}`;
       cell.hidden = column.shown?.() === false;
       if (column.draw) return column.draw(cell, item);
-      setText(column.act ? cell.firstChild : cell, column.text(item));
-      if (column.act) cell.firstChild.ariaLabel = `${cell.textContent}: ${row.cells[0].textContent}`;
-      else if (/key|name|wide/.test(cell.className)) cell.title = column.title?.(item) ?? cell.textContent;
+      const text = column.text(item);
+      if (column.act) {
+        setText(cell.firstChild, text);
+        cell.firstChild.ariaLabel = `${cell.textContent}: ${row.cells[0].textContent}`;
+        return;
+      }
+      if (column.kind === "key") setKey(cell, text);
+      else setNoted(cell, text, column.note?.(item));
+      if (/key|name|wide/.test(cell.className)) cell.title = escaped(text);
     });
     return row;
   }

@@ -11,10 +11,10 @@ use axum::middleware::from_fn_with_state;
 use axum::response::{Html, IntoResponse, Redirect, Response};
 use axum::routing::get;
 use keylane::Consumer;
+use keylane::status::SourceState;
 
 use crate::Error;
-pub(crate) use crate::control::problems::Problem;
-use crate::control::{Member, Node, group, upkeep};
+use crate::control::{Member, Node, group, problems, upkeep};
 use crate::rules::Controls;
 use crate::source::Subscription;
 use guard::Access;
@@ -28,6 +28,16 @@ mod routes;
 mod token;
 
 const PAGE: &str = include_str!("../page/index.html");
+const SCRIPTS: [(&str, &str); 8] = [
+    ("/actions.js", include_str!("../page/actions.js")),
+    ("/api.js", include_str!("../page/api.js")),
+    ("/blocked.js", include_str!("../page/blocked.js")),
+    ("/describe.js", include_str!("../page/describe.js")),
+    ("/dialog.js", include_str!("../page/dialog.js")),
+    ("/group.js", include_str!("../page/group.js")),
+    ("/page.js", include_str!("../page/page.js")),
+    ("/widgets.js", include_str!("../page/widgets.js")),
+];
 const BODY_BYTES_MAX: usize = 256 << 10;
 
 /// Creates the [admin API](crate#admin-api) and the probes of a consumer, to mount them in your own
@@ -74,6 +84,14 @@ impl Admin {
 
     pub(crate) fn consumer(&self) -> &Arc<Consumer> {
         &self.node.consumer
+    }
+
+    /// Logs the problems that have begun since the last periodic review, which would miss the end of
+    /// a short job. A source thread that hangs may hold a detector's lock, so it must have ended.
+    pub(crate) fn log_last_problems(&self) {
+        if self.consumer().health().source == SourceState::Closed {
+            problems::review(&self.node);
+        }
     }
 
     /// Requires `Authorization: Bearer` with this token. Without one, serve the
@@ -147,15 +165,15 @@ impl Admin {
             get(move || async move { ([(CONTENT_TYPE, format!("{kind}; charset=utf-8"))], text) })
         };
         let access = Arc::new(self.access.clone());
-        routes::router(self.node.member.group.is_some())
-            .route_layer(from_fn_with_state(Arc::clone(&access), guard::authorize))
-            // The page's files need no token: they contain no data, and the page prompts for the
-            // token.
+        let mut router = routes::router(self.node.member.group.is_some())
+            .route_layer(from_fn_with_state(Arc::clone(&access), guard::authorize));
+        // The page's files need no token: they contain no data, and the page prompts for the token.
+        for (path, text) in SCRIPTS {
+            router = router.route(path, file("text/javascript", text));
+        }
+        router
             .route("/", get(page))
             .route("/index.html", file("text/html", PAGE))
-            .route("/page.js", file("text/javascript", include_str!("../page/page.js")))
-            .route("/widgets.js", file("text/javascript", include_str!("../page/widgets.js")))
-            .route("/group.js", file("text/javascript", include_str!("../page/group.js")))
             .route("/page.css", file("text/css", include_str!("../page/page.css")))
             .route_layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
             .route_layer(from_fn_with_state(access, guard::protect))

@@ -8,9 +8,11 @@ use std::time::Duration;
 
 use keylane::{AsyncContext, CancelReason, Consumer, Handled, Message, Offset, Outcome, QueueId};
 
-use crate::field::Routing;
+use crate::routing::Routing;
 use crate::schema::{Frame, Part};
+pub use key::KeyCall;
 
+mod key;
 pub(crate) mod origin;
 
 /// The interval at which a waiting handler checks whether its call is cancelled. It has to poll,

@@ -4,18 +4,20 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use keylane::{BoxError, Message};
+use keylane::source::wrapper::EmptySource;
 
-use crate::launch::{Concurrency, EnginePlan, Origin, Parts, Plan};
+use crate::finding::Finding;
+use crate::intake::Verify;
+use crate::plan::{Concurrency, EnginePlan, Origin, Parts, Plan};
 use crate::source::Sink;
 use crate::{Error, Settings};
 use inspection::Inspection;
 use rehearsal::Rehearsal;
 pub use report::Check;
-pub(crate) use report::{Finding, Format};
+pub(crate) use report::Format;
 
-pub(crate) mod inert;
 mod inspection;
+mod no_sink;
 mod origins;
 mod reader;
 pub mod rehearsal;
@@ -27,9 +29,6 @@ pub(crate) mod start;
 mod states;
 mod threads;
 
-/// Decodes a message, and drops the value.
-pub(crate) type Verify = Arc<dyn Fn(&Message) -> Result<(), BoxError> + Send + Sync>;
-
 /// Reads the setting `check`.
 pub(crate) fn requested(settings: &mut Settings) -> Result<Option<Format>, Error> {
     let Some(text) = settings.take::<String>("check")? else { return Ok(None) };
@@ -38,10 +37,6 @@ pub(crate) fn requested(settings: &mut Settings) -> Result<Option<Format>, Error
         Err(_) if text.eq_ignore_ascii_case("json") => Ok(Some(Format::Json)),
         Err(_) => Err(settings.invalid("check", "expected true, false or json")),
     }
-}
-
-pub(crate) fn run(parts: Parts, concurrency: Concurrency, verify: Verify) -> Check {
-    run_with(parts, concurrency, verify, None)
 }
 
 /// Describes each route, as the program and the settings define it.
@@ -58,7 +53,7 @@ fn routes(engine: &EnginePlan) -> impl Iterator<Item = Finding> {
     })
 }
 
-fn run_with(
+pub(crate) fn run(
     parts: Parts,
     concurrency: Concurrency,
     verify: Verify,
@@ -68,8 +63,8 @@ fn run_with(
     let warning = |text: &String| Finding::warning("settings", text, "correct the variable");
     let mut findings: Vec<_> = parts.settings.warnings().iter().map(warning).collect();
     let plan = Plan::read(parts, concurrency).and_then(|mut plan| {
-        let sink = plan.engine.has_sink.then(|| Sink(Box::new(inert::Inert)));
-        plan.engine.builder(Box::new(inert::Inert), sink).map(|_| plan)
+        let sink = plan.engine.has_sink.then(|| Sink(Box::new(no_sink::NoSink)));
+        plan.engine.builder(Box::new(EmptySource), sink).map(|_| plan)
     });
     let Plan { origin, engine, .. } = match plan {
         Ok(plan) => plan,
@@ -78,7 +73,7 @@ fn run_with(
             return Check::new(None, findings);
         }
     };
-    let fix = "correct its name; if it is the program's own, Settings::take claims it";
+    let fix = "correct its name, unless the program reads this variable itself";
     findings.extend(engine.settings.ignored().map(|it| Finding::warning("settings", it, fix)));
     if !engine.has_sink {
         let what =

@@ -3,6 +3,8 @@
 //! | module | job |
 //! | --- | --- |
 //! | [`execute`](mod@execute) | carries out a command, with [`seek`] and [`blocked`] |
+//! | [`waits`] | what a blocked key waits for |
+//! | [`bound`], [`spelling`] | resolve "up to now" for a rule, and check its key or tenant |
 //! | [`store`] | keeps a change in the process, the rules file or the state topic |
 //! | [`status`], [`problems`], [`meters`] | the member's snapshot, its problems, and its own metrics |
 //! | [`routes`] | the part of those that describes each route |
@@ -24,11 +26,13 @@ pub(crate) use member::{Member, Reports};
 
 mod agent;
 mod blocked;
+pub(crate) mod bound;
 mod cache;
 pub(crate) mod calls;
 mod execute;
 pub(crate) mod fetches;
 pub(crate) mod group;
+pub(crate) mod group_calls;
 mod member;
 pub(crate) mod meters;
 pub(crate) mod overview;
@@ -37,9 +41,11 @@ mod pulse;
 mod report;
 pub(crate) mod routes;
 mod seek;
+mod spelling;
 pub(crate) mod status;
 mod store;
 pub(crate) mod upkeep;
+mod waits;
 
 /// A running consumer, with the state that the control plane needs to inspect and control it.
 pub(crate) struct Node {
@@ -50,6 +56,8 @@ pub(crate) struct Node {
     abilities: Abilities,
     /// Lock order: `controls` before `spent`.
     spent: Mutex<Spent>,
+    /// Lock order: `controls` before `problems`, and `problems` before the other locks of detectors.
+    problems: Mutex<problems::Reviewed>,
     has_upkeep: AtomicBool,
     window: Mutex<status::Window>,
     pauses: Mutex<store::Pauses>,
@@ -64,9 +72,20 @@ impl Node {
             has_sink: member.has_sink,
             has_state_topic: Some(member.group.is_some()),
         };
-        let (cache, spent, has_upkeep, window, pauses) = Default::default();
+        let (cache, spent, problems, has_upkeep, window, pauses) = Default::default();
         let controls = Mutex::new(controls);
-        Self { consumer, member, controls, cache, abilities, spent, has_upkeep, window, pauses }
+        Self {
+            consumer,
+            member,
+            controls,
+            cache,
+            abilities,
+            spent,
+            problems,
+            has_upkeep,
+            window,
+            pauses,
+        }
     }
 }
 

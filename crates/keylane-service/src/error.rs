@@ -4,8 +4,6 @@ use std::fmt;
 
 use keylane::{BoxError, StopReport};
 
-use crate::Settings;
-
 /// Replacements that translate the builder's option names in an error message into setting names.
 const SETTINGS: [(&str, &str); 5] = [
     ("the option dead_letters", "the setting dead_letter_topic"),
@@ -92,7 +90,7 @@ impl std::error::Error for Error {
     }
 }
 
-fn with_setting_names(text: &str) -> String {
+pub(crate) fn with_setting_names(text: &str) -> String {
     SETTINGS.iter().fold(text.to_owned(), |text, (option, setting)| text.replace(option, setting))
 }
 
@@ -104,16 +102,4 @@ pub(crate) fn in_settings(error: &keylane::Error) -> String {
         "dead_letters" => format!("dead_letter_topic is {value}; allowed: {allowed}"),
         _ => format!("{option} is {value}; allowed: {allowed}"),
     })
-}
-
-/// Converts an engine error. If it is about an invalid setting, the message also says where that
-/// setting came from.
-pub(crate) fn explain(error: keylane::Error, settings: &Settings) -> Error {
-    match error.invalid_option().map(|(option, ..)| with_setting_names(option)) {
-        Some(name) if settings.layer(&name).is_some() => {
-            settings.invalid(&name, in_settings(&error))
-        }
-        Some(_) => Error::settings(in_settings(&error)),
-        None => Error::engine(error),
-    }
 }

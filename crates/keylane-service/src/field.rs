@@ -1,28 +1,12 @@
-//! Finds a message's key or tenant in a header or a field of the payload.
+//! Names the header or the fields of a payload that hold a message's key or tenant.
 
-use std::borrow::Cow;
-
-use keylane::Message;
-use keylane_identity::SEPARATOR;
-
-use crate::schema::{self, SchemaRegistry};
 use crate::{Error, Settings};
-pub(crate) use keylane_identity::{IdentityVersion, Record};
-pub(crate) use labels::{key_of, tenant_of};
-pub(crate) use payload::Payload;
-pub(crate) use queue_lanes::QueueLanes;
-pub(crate) use routings::Routings;
 pub(crate) use scanner::{Found, NotJson};
 
-mod identity;
-mod labels;
-mod payload;
-mod queue_lanes;
-mod routings;
-mod scanner;
+pub(crate) mod scanner;
 
 /// The segments of a JSON pointer.
-type Path = Vec<String>;
+pub(crate) type Path = Vec<String>;
 
 /// The location of a message's key or tenant.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -109,42 +93,9 @@ impl Field {
             _ => None,
         }
     }
-
-    /// Looks up the field. Returns a string's content, or the JSON text of any other value except
-    /// `null`.
-    pub(crate) fn find<'a>(
-        &self,
-        message: &'a Message,
-        registry: Option<&SchemaRegistry>,
-    ) -> Found<'a> {
-        match (self, Payload::of(message, registry)) {
-            (Self::Key, _) => match registry {
-                Some(registry) => registry.key(message).map_err(|_| NotJson),
-                None => Ok(message.key().map(Cow::from)),
-            },
-            (Self::Header(name), _) => Ok(message.headers().get(name).flatten().map(Cow::from)),
-            (Self::Json(alternatives), Some(payload)) => find_any(payload, alternatives, None),
-            (Self::Json(_), None) => Ok(None),
-        }
-    }
-
-    /// Returns whether another entity could have the same value. That is possible if the value
-    /// comes from a later alternative, or if a part other than the last contains the separator.
-    fn is_ambiguous(&self, message: &Message, registry: Option<&SchemaRegistry>) -> bool {
-        let Self::Json(alternatives) = self else { return false };
-        let parts = match &alternatives[..] {
-            [first, others @ ..] if first.len() > 1 || !others.is_empty() => first,
-            _ => return false,
-        };
-        let Some(payload) = Payload::of(message, registry) else { return false };
-        parts.iter().enumerate().any(|(index, part)| match payload.find(part) {
-            Ok(Some(value)) => index + 1 < parts.len() && value.contains(&SEPARATOR),
-            _ => true,
-        })
-    }
 }
 
-fn stored_hash(text: &str) -> u32 {
+pub(crate) fn stored_hash(text: &str) -> u32 {
     ((xxhash_rust::xxh3::xxh3_64(text.as_bytes()) >> 32) as u32).max(1)
 }
 
@@ -157,157 +108,9 @@ fn join(
     alternatives.iter().map(composite).collect::<Vec<_>>().join(or)
 }
 
-/// Returns the value of the first alternative whose parts are all present. If the caller has
-/// already looked up the first part of the first alternative, it passes the result as `first`.
-fn find_any<'a>(
-    payload: Payload<'a, '_>,
-    alternatives: &[Vec<Path>],
-    mut first: Option<Found<'a>>,
-) -> Found<'a> {
-    'alternatives: for parts in alternatives {
-        let mut joined: Option<Cow<'a, [u8]>> = None;
-        for part in parts {
-            let Some(value) = first.take().unwrap_or_else(|| payload.find(part))? else {
-                continue 'alternatives;
-            };
-            match &mut joined {
-                None => joined = Some(value),
-                Some(joined) => joined.to_mut().extend([SEPARATOR].iter().chain(&*value)),
-            }
-        }
-        return Ok(joined);
-    }
-    Ok(None)
-}
-
 /// Strips a byte order mark, which some producers, mostly on Windows, put before JSON.
 pub(crate) fn without_byte_order_mark(json: &[u8]) -> &[u8] {
     json.strip_prefix("\u{feff}".as_bytes()).unwrap_or(json)
-}
-
-/// How a service derives routing keys and tenants.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Routing {
-    /// The location of the routing key. `None` means the message's own key.
-    pub(crate) key: Option<Field>,
-    pub(crate) tenant: Option<Field>,
-    pub(crate) topics_are_tenants: bool,
-    pub(crate) registry: Option<SchemaRegistry>,
-    /// The setting by which the source derives a message's own key, for sources that have one.
-    pub(crate) source_key: Option<String>,
-    /// Whether keys are compared byte for byte, without normalization.
-    pub(crate) has_exact_keys: bool,
-    pub(crate) identity_version: IdentityVersion,
-    /// The location of the event id from which the origin id is derived.
-    pub(crate) origin: Option<Field>,
-    pub(crate) queue_lanes: QueueLanes,
-}
-
-impl Routing {
-    /// Returns whether another entity could have the same key or tenant. If so, it is unsafe to
-    /// drop a message in favour of a newer one with the same key.
-    pub(crate) fn is_ambiguous(&self, message: &Message) -> bool {
-        self.key
-            .iter()
-            .chain(&self.tenant)
-            .any(|it| it.is_ambiguous(message, self.registry.as_ref()))
-    }
-
-    /// Returns the engine's `route_version`, which identifies where keys come from. After a change,
-    /// finished messages above the committed offset are redelivered.
-    pub(crate) fn version(&self) -> Option<u32> {
-        match (&self.key, &self.source_key) {
-            // Always hash with V1, so that a new identity version does not change the result.
-            // Commit metadata that lists finished offsets stays valid under every identity version.
-            (None | Some(Field::Key), Some(_)) => Some(self.hash(IdentityVersion::V1)),
-            (key, _) => key.as_ref().map(Field::version),
-        }
-    }
-
-    /// Returns a hash of all settings that determine which messages are ordered together. Commit
-    /// metadata that lists keys or tenants is used only if it was written with the same hash,
-    /// regardless of `route_version`.
-    pub(crate) fn fingerprint(&self) -> u32 {
-        // Exact keys are not normalized, so later identity versions order them as V1 does. Keep the
-        // V1 hash for them.
-        self.hash(if self.has_exact_keys { IdentityVersion::V1 } else { self.identity_version })
-    }
-
-    fn hash(&self, identity_version: IdentityVersion) -> u32 {
-        // Destructure exhaustively, so that a new setting cannot be forgotten. The tenant settings
-        // and the source's order are omitted because the engine stores them itself.
-        let Self {
-            key,
-            registry,
-            source_key,
-            has_exact_keys,
-            tenant: _,
-            topics_are_tenants: _,
-            origin: _,
-            queue_lanes: _,
-            identity_version: _,
-        } = self;
-        stored_hash(&format!(
-            "{}\0{}\0{}\0{}\0{has_exact_keys}",
-            identity_version as u32,
-            key.as_ref().map_or(0, Field::version),
-            registry.as_ref().map(SchemaRegistry::decoding).unwrap_or_default(),
-            source_key.as_deref().unwrap_or_default(),
-        ))
-    }
-
-    /// Finds the routing key as users see it. A tombstone has no fields, so its message key is
-    /// used.
-    pub(crate) fn find_key<'a>(&self, message: &'a Message) -> Found<'a> {
-        match &self.key {
-            Some(Field::Json(_)) if message.payload().is_none() => self.find(&Field::Key, message),
-            Some(field) => self.find(field, message),
-            None => Ok(message.key().map(Cow::from)),
-        }
-    }
-
-    pub(crate) fn find<'a>(&self, field: &Field, message: &'a Message) -> Found<'a> {
-        field.find(message, self.registry.as_ref())
-    }
-
-    /// Returns the routing key, or `None` if it is missing or the message is malformed.
-    pub(crate) fn key<'a>(&self, message: &'a Message) -> Option<Cow<'a, [u8]>> {
-        self.find_key(message).ok()?
-    }
-
-    pub(crate) fn tenant<'a>(&self, message: &'a Message) -> Option<Cow<'a, [u8]>> {
-        match &self.tenant {
-            Some(field) => self.find(field, message).ok()?,
-            None => self.topics_are_tenants.then(|| message.topic().as_bytes().into()),
-        }
-    }
-
-    /// Checks that the key and the tenant can be looked up. The error says why they cannot.
-    pub(crate) fn check(&self, message: &Message) -> Result<(), String> {
-        let found = match self.find_both(message) {
-            Some([key, tenant]) => key.and(tenant).map(drop),
-            None => self.find_key(message).and_then(|_| {
-                self.tenant.iter().try_for_each(|field| self.find(field, message).map(drop))
-            }),
-        };
-        found.map_err(|NotJson| schema::why_undecodable(message, self.registry.as_ref()))
-    }
-
-    /// Returns whether message keys are decoded with a schema, and so can be malformed.
-    pub(crate) fn decodes_keys(&self) -> bool {
-        self.registry.as_ref().is_some_and(SchemaRegistry::decodes_keys)
-    }
-
-    /// Finds key and tenant in one scan, if both are fields of the payload. Further alternatives
-    /// and parts of a composite need scans of their own.
-    fn find_both<'a>(&self, message: &'a Message) -> Option<[Found<'a>; 2]> {
-        let (Some(Field::Json(key)), Some(Field::Json(tenant))) = (&self.key, &self.tenant) else {
-            return None;
-        };
-        let payload = Payload::of(message, self.registry.as_ref())?;
-        let [of_key, of_tenant] = payload.find_both([&key[0][0], &tenant[0][0]]);
-        Some([find_any(payload, key, Some(of_key)), find_any(payload, tenant, Some(of_tenant))])
-    }
 }
 
 /// Reads a setting that selects JSON fields. A list, in a file or as JSON in an environment
@@ -327,5 +130,17 @@ pub(crate) fn take_json(settings: &mut Settings, name: &str) -> Result<Option<Fi
     Ok(Some(Field::any_of(list.iter().map(String::as_str))))
 }
 
-#[cfg(test)]
-mod tests;
+/// Reads `{of}_field` and `{of}_header`, where `of` ends in `key` or `tenant`. If both are set, the one
+/// in the higher settings layer wins.
+pub(crate) fn take_field(settings: &mut Settings, of: &str) -> Result<Option<Field>, Error> {
+    let (field, header) = (format!("{of}_field"), format!("{of}_header"));
+    let json = take_json(settings, &field)?;
+    let named = settings.take(&header)?.map(Field::Header);
+    match settings.layer(&field).cmp(&settings.layer(&header)) {
+        std::cmp::Ordering::Equal if json.is_some() => {
+            Err(settings.invalid(&header, format!("conflicts with {field}")))
+        }
+        std::cmp::Ordering::Less => Ok(named),
+        _ => Ok(json),
+    }
+}

@@ -2,7 +2,6 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use keylane::{
     AsyncBatch, AsyncContext, BatchHandled, BatchOutcome, BoxError, Bytes, Handled, Message,
@@ -12,11 +11,14 @@ use serde::de::DeserializeOwned;
 use tracing::{Instrument, Level, Span};
 
 use crate::call::{BatchCall, Call, Shared};
-use crate::reply;
+use crate::reply::{self, NOT_CALLED};
 use crate::schema::Schemas;
 
 /// Decodes a message, or says why it is malformed.
 pub(crate) type Decode<T> = Box<dyn Fn(&Message) -> Result<T, BoxError> + Send + Sync>;
+
+/// Decodes a message, and drops the value.
+pub(crate) type Verify = Arc<dyn Fn(&Message) -> Result<(), BoxError> + Send + Sync>;
 
 pub(crate) fn payload(message: &Message) -> Result<&Bytes, BoxError> {
     let tombstone = "it has no payload, and the service does not accept tombstones";
@@ -36,9 +38,6 @@ pub(crate) fn or_tombstone<T: 'static>(decode: Decode<T>) -> Decode<Option<T>> {
 /// The arguments of a batch handler.
 type Arguments<T, S> = (Vec<T>, BatchCall<S>);
 
-/// The outcome of a message in a batch that the handler did not process.
-pub(crate) const NOT_CALLED: Outcome = Outcome::TryLater(Duration::from_millis(1));
-
 pub(crate) struct Intake<T, S> {
     pub(crate) decode: Decode<T>,
     /// Whether the decoder rejects invalid JSON, which makes a separate check of the routing fields
@@ -52,7 +51,7 @@ pub(crate) struct Intake<T, S> {
 /// For each message of a batch, its outcome if it is withheld from the handler, or else `None`.
 struct Withheld(Vec<Option<Outcome>>);
 
-/// A call of each kind of handler.
+/// A call of each kind of handler. `convert` applies a reply to a number of messages.
 impl<T, S> Intake<T, S> {
     pub(crate) fn run<H, F>(
         &self,
@@ -92,11 +91,12 @@ impl<T, S> Intake<T, S> {
     pub(crate) fn run_batch<H, F>(
         &self,
         handler: &H,
+        convert: fn(F::Output, usize) -> BatchHandled,
         batch: &AsyncBatch,
     ) -> impl Future<Output = BatchHandled> + Send + use<T, S, H, F>
     where
         H: Fn(Vec<T>, BatchCall<S>) -> F,
-        F: Future<Output: Reply<BatchOutcome>> + Send,
+        F: Future + Send,
     {
         let span = self.span(&batch[0], batch.context(0), batch.len());
         let (arguments, withheld) = span.in_scope(|| self.batch(batch));
@@ -104,7 +104,7 @@ impl<T, S> Intake<T, S> {
         let future = span.in_scope(|| arguments.map(|(values, call)| handler(values, call)));
         let handle = async move {
             let handled = match future {
-                Some(future) => Some(reply::of_batch(future.await, size)),
+                Some(future) => Some(convert(future.await, size)),
                 None => None,
             };
             withheld.finish_batch(handled)
@@ -112,16 +112,17 @@ impl<T, S> Intake<T, S> {
         handle.instrument(span)
     }
 
-    pub(crate) fn run_blocking_batch<R: Reply<BatchOutcome>>(
+    pub(crate) fn run_blocking_batch<R>(
         &self,
         handler: &impl Fn(Vec<T>, BatchCall<S>) -> R,
+        convert: fn(R, usize) -> BatchHandled,
         batch: &AsyncBatch,
     ) -> BatchHandled {
         let _span = self.span(&batch[0], batch.context(0), batch.len()).entered();
         let (arguments, withheld) = self.batch(batch);
         let handled = arguments.map(|(values, call)| {
             let size = values.len();
-            reply::of_batch(handler(values, call), size)
+            convert(handler(values, call), size)
         });
         withheld.finish_batch(handled)
     }

@@ -9,7 +9,8 @@ use keylane::Message;
 use keylane::source::advice::KeyChanges;
 pub(crate) use keylane::source::analysis::{REPEAT_SAMPLE_MIN, hardly_repeat};
 
-use crate::field::{Field, Routing, take_json};
+use crate::field::{Field, take_json};
+use crate::routing::Routing;
 use crate::schema::SchemaRegistry;
 use crate::{Error, Settings};
 pub(crate) use absence::Absence;
@@ -28,6 +29,8 @@ pub(crate) const FIX_FOR_ORIGIN: &str =
     "correct origin_id_from; if only some messages have an id, set rare_selectors to true";
 
 pub(crate) type Barrier = Arc<dyn Fn(&Message) -> bool + Send + Sync>;
+/// Selects the messages that the handler will skip.
+pub(crate) type Skips = Arc<dyn Fn(&Message) -> bool + Send + Sync>;
 
 /// The settings about keys, except those that select them.
 #[derive(Clone)]

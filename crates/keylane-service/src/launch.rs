@@ -10,72 +10,36 @@ use keylane::source::{Source, SourceEvent};
 use keylane::{Consumer, ConsumerBuilder, Delayed, StopReport};
 use tokio::task::JoinSet;
 
+use crate::Error;
 use crate::admin::Admin;
 use crate::call::ConsumerSlot;
-use crate::check::{self, Check, Format, Verify};
+use crate::check::rehearsal::{Finding, Rehearsal};
+use crate::check::{self, Check, Format};
+use crate::control::Member;
 use crate::control::fetches::Fetches;
 use crate::control::group::Group;
 use crate::control::meters::install_recorder;
-use crate::control::{Member, Reports};
-use crate::error::explain;
-use crate::keys::Barrier;
-use crate::route::Declared;
-use crate::schema::Schemas;
-use crate::service::hooks::{Amend, Skips};
-use crate::source::{Observed, Sink};
+use crate::intake::Verify;
+use crate::options::explain;
+use crate::plan::{Concurrency, EnginePlan, Origin, Parts, Plan};
+use crate::route::{Started, Wiring};
+use crate::source::Observed;
 use crate::state::gate::Gate;
-use crate::{Error, Settings};
-pub(crate) use plan::{EnginePlan, OPEN_MAX, Origin, Plan, SHARDS, States};
 use signals::Signals;
-pub(crate) use wiring::{Wiring, start};
 
 mod checks;
 mod name;
-mod plan;
 mod signals;
-mod wiring;
 
-pub(crate) type Builder = ConsumerBuilder;
-pub(crate) type Customize = Box<dyn FnOnce(Builder) -> Builder + Send>;
-pub(crate) type IsState = Box<dyn Fn(&keylane::Message) -> bool + Send + Sync>;
-type OnStart = Box<dyn FnOnce(&Arc<Consumer>) + Send>;
-pub(crate) type Started = Result<Consumer, keylane::Error>;
-type Start = Box<dyn FnOnce(Builder, Wiring) -> Started + Send>;
-
-/// The parts of a service that do not depend on its handler.
-#[derive(Default)]
-pub(crate) struct Parts {
-    pub(crate) settings: Settings,
-    pub(crate) source: Option<Box<dyn Source>>,
-    pub(crate) sink: Option<Sink>,
-    pub(crate) engine: Option<Customize>,
-    pub(crate) barrier: Option<Barrier>,
-    pub(crate) is_state: Option<IsState>,
-    pub(crate) skips: Option<Skips>,
-    pub(crate) amend: Option<Amend>,
-    pub(crate) schemas: Schemas,
-    pub(crate) clients: Option<crate::state::Clients>,
-    pub(crate) reports: Reports,
-    pub(crate) on_start: Option<OnStart>,
-    pub(crate) routes: Vec<Declared>,
-    #[cfg(feature = "opentelemetry")]
-    pub(crate) traces: Option<keylane::Traces>,
-}
-
-/// Whether a handler's calls run as futures or on threads.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Concurrency {
-    Futures,
-    Threads,
-}
+type Start = Box<dyn FnOnce(ConsumerBuilder, Wiring) -> Started + Send>;
 
 /// A service that is ready to start. Awaiting it starts it and [waits](Running::wait) until it
 /// stops.
 #[must_use = "a service does nothing until it is awaited or started"]
 pub struct Launch {
-    pub(crate) parts: Parts,
-    pub(crate) concurrency: Concurrency,
-    pub(crate) verify: Verify,
+    parts: Parts,
+    concurrency: Concurrency,
+    verify: Verify,
     start: Start,
 }
 
@@ -86,7 +50,7 @@ impl Launch {
         start: F,
     ) -> Self
     where
-        F: FnOnce(Builder, Wiring) -> Started + Send + 'static,
+        F: FnOnce(ConsumerBuilder, Wiring) -> Started + Send + 'static,
     {
         Self { parts, concurrency, verify, start: Box::new(start) }
     }
@@ -100,7 +64,18 @@ impl Launch {
         // Consume the setting `check`, ignoring an invalid value: the caller has already requested
         // a check.
         drop(check::requested(&mut self.parts.settings));
-        check::run(self.parts, self.concurrency, self.verify)
+        check::run(self.parts, self.concurrency, self.verify, None)
+    }
+
+    /// Like [`check`](Self::check), with a dry run of the handler. `more` is called after the sample
+    /// was read, and returns additional findings. Used by the `keylane` command.
+    #[doc(hidden)]
+    pub fn rehearse(
+        self,
+        rehearsal: Arc<dyn Rehearsal>,
+        more: impl FnOnce() -> Vec<Finding>,
+    ) -> Check {
+        check::run(self.parts, self.concurrency, self.verify, Some(rehearsal)).and(more())
     }
 
     /// Starts the consumer and the HTTP listeners on the current tokio runtime. It installs no
@@ -228,6 +203,7 @@ impl Launch {
             gate: Some(gate),
             fetches: Some(fetches),
             survey: engine.state.survey(),
+            call_limits: engine.call_limits,
             reports,
             ..Member::new(&engine.subscription, broker, group)
         };
@@ -308,7 +284,9 @@ impl Running {
     /// services start.
     fn idle(check: checks::Postponed) -> Self {
         let listener = keylane::listen::each(|_, _| Ok(keylane::Outcome::Retry));
-        let Ok(consumer) = Consumer::builder(check::inert::Inert).shards(1).start(listener) else {
+        let Ok(consumer) =
+            Consumer::builder(keylane::source::wrapper::EmptySource).shards(1).start(listener)
+        else {
             checks::run_and_exit()
         };
         Self {
@@ -404,6 +382,7 @@ impl Running {
             true => self.admin.leave_group(consumer.shut_down_gracefully(timeout)).await,
             false => self.admin.leave_group(consumer.shut_down(timeout)).await,
         };
+        self.admin.log_last_problems();
         self.servers.shutdown().await;
         stopped.map_err(Error::engine)
     }

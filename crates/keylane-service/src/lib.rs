@@ -38,7 +38,8 @@
 //!
 //! [`Service`] lists the decoders and the kinds of handlers, and [`Service::route`] gives each topic
 //! a handler of its own. [`Call`] is the context that a handler receives, and [`Reply`] lists the
-//! types that it may return; [`Permanent`], [`Unavailable`] and [`Throttled`] pass through `?`.
+//! types that it may return; [`Permanent`], [`Unavailable`] and [`Throttled`] pass through `?`. A
+//! route's handler with a [`KeyCall`] takes all waiting messages of one key.
 //!
 //! The crate logs through the `log` facade,
 //! and each call has a `tracing` span named `call`. Cargo features: `kafka`, `rocketmq`, `tls`,
@@ -92,6 +93,7 @@ mod control;
 mod defaults;
 mod error;
 mod field;
+mod finding;
 mod intake;
 mod keys;
 mod launch;
@@ -103,11 +105,16 @@ mod options;
 #[cfg(feature = "schemas")]
 #[doc(hidden)]
 pub mod outbound;
+mod per_route;
+mod plan;
+#[doc(hidden)]
+pub mod problem;
 #[doc(hidden)]
 mod protocol;
 mod rejected;
 mod reply;
 mod route;
+mod routing;
 mod rules;
 mod schema;
 mod server;
@@ -118,7 +125,7 @@ mod state;
 mod version;
 
 pub use admin::Admin;
-pub use call::{BatchCall, Call};
+pub use call::{BatchCall, Call, KeyCall};
 pub use check::Check;
 #[doc(hidden)]
 pub use check::rehearsal;
@@ -135,4 +142,4 @@ pub use service::{Routes, Service};
 pub use settings::Settings;
 
 pub use keylane::{self, BatchOutcome, BoxError, Bytes, Message, Outcome, Output};
-pub use keylane::{Permanent, Throttled, Unavailable};
+pub use keylane::{FailurePolicy, Permanent, Rate, Throttled, Unavailable};

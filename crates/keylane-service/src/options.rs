@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use keylane::source::Source;
-use keylane::{Consumer, Options, Tenants};
+use keylane::{Consumer, ConsumerBuilder, Options, Tenants};
 use serde_json::Value;
 
-use crate::field::{Field, IdentityVersion, QueueLanes, Routing, Routings, take_json, tenant_of};
+use crate::error::{in_settings, with_setting_names};
+use crate::field::{Field, take_field};
 use crate::keys::{KeyWatch, Watches};
-use crate::launch::Builder;
 use crate::route::RoutePlans;
+use crate::routing::{IdentityVersion, QueueLanes, Routing, Routings, tenant_of};
 use crate::rules::{RateSpec, tenant_limits};
 use crate::schema::SchemaRegistry;
 use crate::{Error, Settings, defaults};
@@ -52,7 +53,7 @@ impl EngineOptions {
         routes: &RoutePlans,
     ) -> Result<Self, Error> {
         let table: TenantsTable = settings.take("tenants")?.unwrap_or_default();
-        let (key, tenant) = (field(settings, "key")?, field(settings, "tenant")?);
+        let (key, tenant) = (take_field(settings, "key")?, take_field(settings, "tenant")?);
         let decodes_keys = registry.as_ref().is_some_and(SchemaRegistry::decodes_keys);
         let own_key = decodes_keys.then_some(Field::Key);
         let key = key.or(own_key.clone());
@@ -92,13 +93,17 @@ impl EngineOptions {
     }
 
     /// Creates the engine's builder with these options.
-    pub(crate) fn builder(&self, mut source: Box<dyn Source>, watches: &Arc<Watches>) -> Builder {
+    pub(crate) fn builder(
+        &self,
+        mut source: Box<dyn Source>,
+        watches: &Arc<Watches>,
+    ) -> ConsumerBuilder {
         let (keyed, unkeyed): (Vec<_>, Vec<_>) =
             self.routings.in_use().partition(|routing| routing.key.is_some());
         // A selected key replaces the source's order. So does the service's own normalization of
         // keys, but not for the messages that the source orders by queue.
         // Kafka's order has no such messages, and adopting it would change the commit metadata, by
-        // which a member of 0.1.11 knows which outputs are stored.
+        // which a member of 0.2.0 knows which outputs are stored.
         let has_own_order = unkeyed.is_empty() || source.transactions().is_some();
         let order = if has_own_order { None } else { source.default_order() };
         let mut builder = Consumer::builder(source);
@@ -139,7 +144,7 @@ impl EngineOptions {
             let version = self.derives_version.then(|| routing.version().unwrap_or(0));
             (topic.to_owned(), version, routing.fingerprint())
         });
-        let builder = self.tenants.iter().cloned().fold(builder, Builder::tenants);
+        let builder = self.tenants.iter().cloned().fold(builder, ConsumerBuilder::tenants);
         builder.options(self.options.clone()).derived_routing(topics.collect())
     }
 }
@@ -195,18 +200,15 @@ fn source_key(settings: &Settings) -> Result<Option<String>, Error> {
     Ok(Some(text))
 }
 
-/// Reads `{of}_field` and `{of}_header`, where `of` ends in `key` or `tenant`. If both are set, the one
-/// in the higher settings layer wins.
-pub(crate) fn field(settings: &mut Settings, of: &str) -> Result<Option<Field>, Error> {
-    let (field, header) = (format!("{of}_field"), format!("{of}_header"));
-    let json = take_json(settings, &field)?;
-    let named = settings.take(&header)?.map(Field::Header);
-    match settings.layer(&field).cmp(&settings.layer(&header)) {
-        std::cmp::Ordering::Equal if json.is_some() => {
-            Err(settings.invalid(&header, format!("conflicts with {field}")))
+/// Converts an engine error. If it is about an invalid setting, the message also says where that
+/// setting came from.
+pub(crate) fn explain(error: keylane::Error, settings: &Settings) -> Error {
+    match error.invalid_option().map(|(option, ..)| with_setting_names(option)) {
+        Some(name) if settings.layer(&name).is_some() => {
+            settings.invalid(&name, in_settings(&error))
         }
-        std::cmp::Ordering::Less => Ok(named),
-        _ => Ok(json),
+        Some(_) => Error::settings(in_settings(&error)),
+        None => Error::engine(error),
     }
 }
 

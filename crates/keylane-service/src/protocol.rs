@@ -23,6 +23,7 @@ macro_rules! object {
 mod blocked;
 mod command;
 mod controls;
+mod ends;
 mod group;
 mod limit;
 mod paused;
@@ -38,6 +39,7 @@ pub use command::{Command, Note, Seek, SeekTarget, Unblock, Unblocking};
 pub use controls::{
     RuleStatus, RulesFile, RulesStatus, Stamp, StoredLimit, StoredPause, TopicStatus,
 };
+pub use ends::{Bound, Ends};
 pub(crate) use group::GroupStatus;
 pub use group::{Incident, Members};
 pub use limit::{GroupLimit, Limit, LimitChange, LimitValue, RateSpec};

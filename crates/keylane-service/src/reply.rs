@@ -1,13 +1,22 @@
 //! Applies a service's rejections to the results of its handlers.
 
+use std::time::Duration;
+
 use keylane::{BatchHandled, BatchOutcome, Handled, Outcome, Reply};
 
-use crate::intake::NOT_CALLED;
 use crate::rejected;
+
+/// The outcome of a message in a batch that the handler did not process.
+pub(crate) const NOT_CALLED: Outcome = Outcome::TryLater(Duration::from_millis(1));
 
 /// Converts a handler's reply into the engine's result.
 pub(crate) fn of_message(reply: impl Reply<Outcome>) -> Handled {
     reply.into_outcome().or_else(rejected::resolve)
+}
+
+/// Converts the reply that covers all `size` messages of one key.
+pub(crate) fn of_key(reply: impl Reply<Outcome>, size: usize) -> BatchHandled {
+    keylane::for_all(of_message(reply), size)
 }
 
 /// Converts a batch handler's reply. A rejection of a batch with several messages stays a plain

@@ -1,40 +1,43 @@
-//! A handler for one topic, with its decoder, key and limits.
+//! A handler for one topic, with its decoder, key and policy.
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
-use keylane::{BoxError, Bytes, Message};
+use keylane::{BoxError, Bytes, FailurePolicy, Message, Rate};
 use serde::de::DeserializeOwned;
 
-use crate::check::Verify;
-use crate::intake::{Decode, json, or_tombstone, payload};
+use crate::intake::{Decode, Verify, json, or_tombstone, payload};
 use crate::schema::Schemas;
 pub use handler::Handler;
-pub(crate) use handler::{Bound, Shape};
-pub(crate) use per_route::PerRoute;
-pub(crate) use plan::{Declared, RoutePlans};
+pub(crate) use handler::{Bound, Kind, Shape};
+pub(crate) use plan::{Declared, OPEN_MAX, RoutePlans, SHARDS};
+pub(crate) use wiring::{Started, Wiring};
 
 pub(crate) mod dispatch;
 mod handler;
-mod per_route;
 mod plan;
+mod policy;
 mod threads;
 pub mod topic_routes;
+mod wiring;
 
 /// Completes a route's handler once the service starts.
-pub(crate) type Bind<S> = Box<dyn FnOnce(dispatch::Binding<S>) -> Bound + Send>;
+pub(crate) type Bind<S> = Box<dyn FnOnce(dispatch::Binding<'_, S>) -> Bound + Send>;
 type Prepare<S> = Box<dyn FnOnce(&mut Schemas) -> (Verify, Bind<S>) + Send>;
 
 /// The handler of one topic, for [`Service::route`](crate::Service::route).
 ///
 /// The [handler's signature](Handler) decides whether it is async or blocking, and whether it takes
-/// batches. The settings in the table `routes.TOPIC` override the methods of the same names.
+/// a message, the messages of a key, or a batch. The settings in the table `routes.TOPIC` override the
+/// methods of the same names.
 #[must_use]
 pub struct Route<S> {
     shape: Shape,
     prepare: Prepare<S>,
     /// The defaults of the route's settings.
     defaults: Vec<(&'static str, String)>,
+    policy: policy::Defaults,
 }
 
 impl<S: Send + Sync + 'static> Route<S> {
@@ -68,7 +71,7 @@ impl<S: Send + Sync + 'static> Route<S> {
         Self::new(handler, false, |_| Box::new(move |message| decode(message).map_err(Into::into)))
     }
 
-    fn new<T: 'static, Kind>(
+    pub(crate) fn new<T: 'static, Kind>(
         handler: impl Handler<T, S, Kind>,
         parses_json: bool,
         decoder: impl FnOnce(&mut Schemas) -> Decode<T> + Send + 'static,
@@ -80,13 +83,12 @@ impl<S: Send + Sync + 'static> Route<S> {
             let for_check = Arc::clone(&decode);
             let verify: Verify = Arc::new(move |message: &Message| for_check(message).map(drop));
             let decode: Decode<T> = Box::new(move |message| decode(message));
-            let bind: Bind<S> = Box::new(move |binding| {
-                let threads = Arc::clone(binding.threads());
-                handler.bind(binding.intake(decode, parses_json), threads)
-            });
+            let bind: Bind<S> =
+                Box::new(move |binding| handler.bind(binding.intake(decode, parses_json)));
             (verify, bind)
         };
-        Self { shape, prepare: Box::new(prepare), defaults: Vec::new() }
+        let policy = policy::Defaults::default();
+        Self { shape, prepare: Box::new(prepare), defaults: Vec::new(), policy }
     }
 }
 
@@ -114,6 +116,42 @@ impl<S> Route<S> {
         self.set_default("concurrency", calls)
     }
 
+    /// Limits this route's concurrent calls over all members of the group, as a provider's limit
+    /// requires. Members divide it by their demand, so on a broker it needs the setting `state_topic`.
+    /// It is also the default of [`concurrency`](Self::concurrency).
+    pub fn group_concurrency(self, calls: u32) -> Self {
+        self.set_default("group_concurrency", calls)
+    }
+
+    /// Limits the rate of this route's messages in each member. The service's `rate_limit` applies
+    /// too.
+    pub fn rate_limit(mut self, rate: Rate) -> Self {
+        self.policy.rate_limit = Some(rate);
+        self
+    }
+
+    /// Sets how long one of this route's calls may take. Default: the service's `call_timeout`, which
+    /// is 30 s.
+    #[doc(alias = "timeout")]
+    pub fn call_timeout(mut self, timeout: Duration) -> Self {
+        self.policy.call_timeout = Some(timeout);
+        self
+    }
+
+    /// Sets this route's backoff, and when it gives a message up. Default: the service's `failure`.
+    /// A policy that only limits the attempts keeps the service's `failure.give_up_after`.
+    pub fn failure(mut self, policy: FailurePolicy) -> Self {
+        self.policy.failure = Some(policy);
+        self
+    }
+
+    /// Lets a newer message [interrupt](keylane::ConsumerBuilder::restart_on_newer) the running call
+    /// of its key, at most this many times in a row. The handler must take a
+    /// [`KeyCall`](crate::KeyCall). Default: 0.
+    pub fn restart_on_newer(self, times: u8) -> Self {
+        self.set_default("restart_on_newer", times)
+    }
+
     /// Stores this route's dead letters in a topic of its own. Default: the service's setting
     /// `dead_letter_topic`. Either every route has a dead-letter topic, or none.
     pub fn dead_letter_topic(self, topic: &str) -> Self {
@@ -134,11 +172,8 @@ impl<S> Route<S> {
         schemas: &mut Schemas,
     ) -> (Declared, Verify, Bind<S>) {
         let (verify, bind) = (self.prepare)(schemas);
-        (
-            Declared { topic: topic.to_owned(), shape: self.shape, defaults: self.defaults },
-            verify,
-            bind,
-        )
+        let Self { shape, defaults, policy, .. } = self;
+        (Declared { topic: topic.to_owned(), shape, defaults, policy }, verify, bind)
     }
 }
 

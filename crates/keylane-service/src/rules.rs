@@ -8,11 +8,10 @@
 use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 
-use keylane::{Consumer, QueueId};
+use keylane::{Consumer, ConsumerBuilder, QueueId};
 
 use crate::Error;
 use crate::error::in_settings;
-use crate::launch::Builder;
 use crate::protocol::{Limit, Refusal, Rule, RuleStatus, RulesFile, RulesStatus};
 pub(crate) use crate::protocol::{RateSpec, tenant_limits};
 pub(crate) use limits::Limits;
@@ -23,6 +22,7 @@ use watched::Watched;
 mod file;
 mod limits;
 mod outdated;
+mod problems;
 mod shared;
 mod spent;
 mod warnings;
@@ -136,7 +136,11 @@ impl Controls {
     /// Sets the file's rules and limits on the builder, so that they apply before the first call.
     /// The concurrency limit is capped at `workers` until [`apply`](Self::apply) learns the actual
     /// number.
-    pub(crate) fn prepare(&mut self, builder: Builder, workers: usize) -> Result<Builder, Error> {
+    pub(crate) fn prepare(
+        &mut self,
+        builder: ConsumerBuilder,
+        workers: usize,
+    ) -> Result<ConsumerBuilder, Error> {
         if self.file.is_none() {
             return Ok(builder);
         }
@@ -187,8 +191,8 @@ impl Controls {
         {
             let path = self.file.as_ref().map_or(Path::new("rules_file"), Watched::path).display();
             warnings.push(format!(
-                "the concurrency_limit of {written} in {path} is capped at this member's open_max \
-                 or shards, {max}"
+                "the concurrency_limit of {written} in {path} is capped at {max}, the most calls \
+                 that this member runs at once"
             ));
         }
         if let (Some(written), Some(max)) = (shared.limits.concurrency(), of_group.concurrency())
@@ -199,10 +203,6 @@ impl Controls {
             ));
         }
         self.outdated.retain(&wanted.rules);
-        let logged: HashSet<_> = self.warnings.iter().collect();
-        for warning in warnings.iter().filter(|warning| !logged.contains(warning)) {
-            log::warn!("{warning}");
-        }
         self.warnings = warnings;
         (self.stored, self.local, self.applied) = (stored, local, wanted);
         self.shared.cap_rate(consumer, limits);
@@ -223,9 +223,8 @@ impl Controls {
             let local = self.local_not_superseded_by(&stored);
             self.enforce(consumer, stored, local).map_err(|it| self.invalid_file(it).to_string())
         });
-        match &applied {
-            Ok(()) => log::info!("applied {}: {} rules", path.display(), self.stored.rules.len()),
-            Err(error) => log::error!("keeping the previous rules and limits: {error:?}"),
+        if applied.is_ok() {
+            log::info!("applied {}: {} rules", path.display(), self.stored.rules.len());
         }
         self.file.iter_mut().for_each(|watched| watched.settle(applied.clone().err()));
     }

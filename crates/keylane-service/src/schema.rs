@@ -12,6 +12,7 @@ pub(crate) use declared::Declared;
 pub(crate) use frame::{Frame, Part, SchemaId};
 #[cfg(not(feature = "schemas"))]
 pub(crate) use missing::SchemaRegistry;
+pub(crate) use payload::Payload;
 #[cfg(feature = "schemas")]
 pub use registry::SchemaRegistry;
 pub(crate) use setup::Schemas;
@@ -22,6 +23,7 @@ mod codec;
 mod gate;
 #[cfg(not(feature = "schemas"))]
 mod missing;
+mod payload;
 #[cfg(feature = "schemas")]
 mod registry;
 mod setup;

@@ -1,23 +1,21 @@
-//! The builder of a service, and the four kinds of handlers.
+//! The builder of a service.
 
 use std::fmt;
 use std::sync::Arc;
 
 use keylane::source::{Source, TopicClient};
-use keylane::{
-    AsyncBatch, AsyncContext, BatchOutcome, BoxError, Bytes, ConsumerBuilder, DeadLetterSink,
-    Message, Outcome, listen,
-};
+use keylane::{BatchOutcome, BoxError, Bytes, ConsumerBuilder, DeadLetterSink, Message, Outcome};
 use serde::de::DeserializeOwned;
 
-use crate::check::Verify;
-use crate::intake::{Decode, Intake, json, or_tombstone, payload};
-use crate::launch::{Builder, Concurrency, Launch, Parts, Started, Wiring, start};
+use crate::intake::{Decode, json, or_tombstone, payload};
+use crate::launch::Launch;
+use crate::plan::{Concurrency, Parts};
+use crate::route::{Handler, Kind, Route, dispatch};
 use crate::source::Sink;
 use crate::{BatchCall, Call, Error, Reply, Settings};
 pub use routes::Routes;
 
-pub(crate) mod hooks;
+mod hooks;
 mod routes;
 
 /// Builds a consumer whose handler takes values of type `T`, with its probes and admin API.
@@ -232,10 +230,7 @@ impl<T: Send + 'static> Service<T> {
         H: Fn(T, Call<S>) -> F + Send + Sync + 'static,
         F: Future<Output: Reply<Outcome>> + Send + 'static,
     {
-        self.launch(state, Concurrency::Futures, |builder, wiring, intake| {
-            let run = move |message, context| intake.run(&handler, message, context);
-            start!(builder, wiring, listen::async_each(run))
-        })
+        self.launch::<S, Kind<false, false>>(state, handler)
     }
 
     /// Calls a blocking handler for each message, on `shards` threads. A timeout cancels the call
@@ -246,12 +241,7 @@ impl<T: Send + 'static> Service<T> {
         H: Fn(T, Call<S>) -> R + Send + Sync + 'static,
         R: Reply<Outcome>,
     {
-        self.launch(state, Concurrency::Threads, |builder, wiring, intake| {
-            let listener = listen::each(move |message, context| {
-                intake.run_blocking(&handler, message.clone(), AsyncContext::from(&*context))
-            });
-            start!(builder, wiring, listener)
-        })
+        self.launch::<S, Kind<true, false>>(state, handler)
     }
 
     /// Calls an async handler with up to `batch_max` messages, which are in order for each key.
@@ -262,10 +252,7 @@ impl<T: Send + 'static> Service<T> {
         H: Fn(Vec<T>, BatchCall<S>) -> F + Send + Sync + 'static,
         F: Future<Output: Reply<BatchOutcome>> + Send + 'static,
     {
-        self.launch(state, Concurrency::Futures, |builder, wiring, intake| {
-            let listener = listen::async_batches(move |batch| intake.run_batch(&handler, &batch));
-            start!(builder, wiring, listener)
-        })
+        self.launch::<S, Kind<false, true>>(state, handler)
     }
 
     /// Like [`run_batches`](Self::run_batches), with a blocking handler.
@@ -275,31 +262,22 @@ impl<T: Send + 'static> Service<T> {
         H: Fn(Vec<T>, BatchCall<S>) -> R + Send + Sync + 'static,
         R: Reply<BatchOutcome>,
     {
-        self.launch(state, Concurrency::Threads, |builder, wiring, intake| {
-            let listener = listen::batches(move |batch| {
-                intake.run_blocking_batch(&handler, &AsyncBatch::from(batch))
-            });
-            start!(builder, wiring, listener)
-        })
+        self.launch::<S, Kind<true, true>>(state, handler)
     }
 
-    /// Creates the `Launch`. `start` builds the engine's listener, and starts the consumer.
-    fn launch<S: Send + Sync + 'static>(
+    /// Makes the handler the one route of all topics.
+    fn launch<S: Send + Sync + 'static, K>(
         self,
         state: S,
-        concurrency: Concurrency,
-        start: impl FnOnce(Builder, &Wiring, Intake<T, S>) -> Started + Send + 'static,
+        handler: impl Handler<T, S, K>,
     ) -> Launch {
-        let Self { parts, decode, parses_json } = self;
-        // The check has no listener, so it calls the decoder directly.
-        let decode = Arc::new(decode);
-        let for_check = Arc::clone(&decode);
-        let verify: Verify = Arc::new(move |message: &Message| for_check(message).map(drop));
+        let Self { mut parts, decode, parses_json } = self;
+        let route = Route::new(handler, parses_json, |_| decode);
+        let (declared, verify, bind) = route.into_parts("", &mut parts.schemas);
+        let concurrency =
+            if declared.is_blocking() { Concurrency::Threads } else { Concurrency::Futures };
         Launch::new(parts, (concurrency, verify), move |builder, wiring| {
-            let decode: Decode<T> = Box::new(move |message| decode(message));
-            // Without routes, all topics have the same keys.
-            let intake = wiring.intake("", Arc::new(state), decode, parses_json);
-            start(builder, &wiring, intake)
+            dispatch::start_sole(builder, &wiring, state, bind)
         })
     }
 }

@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 use keylane::source::{Source, TopicClient};
 use keylane::{Ack, BoxError, DeadLetter, DeadLetterSink, Position, QueueId};
 
-use crate::check::Finding;
+use crate::finding::Finding;
 use crate::memory::Budgets;
 use crate::{Error, Settings};
-pub(crate) use forward::forward_source;
+pub(crate) use amended::{Amend, amended};
 pub(crate) use letters::LetterTopics;
 pub(crate) use observed::Observed;
 
-mod forward;
+mod amended;
 #[cfg(feature = "kafka")]
 mod kafka;
 mod letters;

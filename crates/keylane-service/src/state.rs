@@ -8,6 +8,7 @@
 //! | [`link`] | the threads that read and write the topic |
 //! | [`controls`] | converts requests to entries, and entries to rules, limits and pauses |
 //! | [`pacer`], [`holds`] | a member's [`shares`] of the group's rate limits, and tenants' holds |
+//! | [`slots`] | a member's part of the group's concurrent calls |
 //! | [`gate`] | keeps the source closed until the state is applied, and pauses partitions |
 //! | [`expiry`] | refuses to start a group whose offsets have expired |
 //! | [`directory`], [`survey`] | the members' reports, and the partitions that nobody owns |
@@ -33,12 +34,14 @@ pub(crate) mod history;
 pub(crate) mod holds;
 pub(crate) mod letters;
 pub(crate) mod link;
+mod missing;
 
 pub(crate) mod pacer;
 pub(crate) mod plan;
 pub(crate) mod record;
 pub(crate) mod roster;
 pub(crate) mod shares;
+pub(crate) mod slots;
 pub(crate) mod survey;
 pub(crate) mod view;
 

@@ -1,7 +1,8 @@
 //! The boundary between [keylane]'s engine and a message broker: messages, offsets, and the traits
 //! that an adaptor implements.
 //!
-//! It has no threads, no clock and no I/O. An adaptor depends on this crate and not on the engine.
+//! It has no threads and no clock, and its stable API does no I/O. An adaptor depends on this crate
+//! and not on the engine.
 //!
 //! | word | meaning |
 //! | --- | --- |
@@ -29,8 +30,8 @@
 //! # A complete source
 //!
 //! One thread drives a [`Source`]. The source reports [`SourceEvent`]s in order, and the engine
-//! calls its methods. None of them may block, except [`Source::poll`] (up to its timeout) and
-//! [`Source::close`] (until its deadline).
+//! calls its methods. None of them may block, except [`Source::prepare`], [`Source::poll`] and
+//! [`Source::close`], each up to its timeout.
 //!
 //! ```
 #![doc = include_str!("example.rs")]
@@ -66,6 +67,7 @@ mod output;
 mod output_sink;
 mod position;
 mod preparation;
+mod problem;
 mod queue;
 pub mod redrive;
 mod source;
@@ -77,6 +79,8 @@ mod text_error;
 pub mod text_file;
 mod topic_client;
 mod trace;
+#[doc(hidden)]
+pub mod wrapper;
 
 pub use dead_letter::{Ack, DeadLetter, DeadLetterReason, DeadLetterSink};
 pub use emptied::Emptied;
@@ -91,6 +95,7 @@ pub use output::{Output, OutputCheck, Transactions};
 pub use output_sink::{OutputBatch, OutputSink, Unsent};
 pub use position::{Offset, Position, Watermark};
 pub use preparation::Preparation;
+pub use problem::{Hazard, ProblemChange, ProblemReporter, SourceProblem};
 pub use queue::QueueId;
 pub use source::{
     COMMIT_LOOKBACK, Commit, CommitTag, FetchLimits, SeekTo, Source, SourceStatus, SourceWaker,

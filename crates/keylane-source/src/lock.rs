@@ -22,6 +22,13 @@ pub trait QueueLocks {
 
     /// Releases these locks. There is no response: if the request fails, they expire at the broker.
     fn release(&mut self, queues: &[QueueId]);
+
+    /// Leaves the group during a stop that waits for a long call, so that other members take over
+    /// each queue as soon as its lock is released. Until the source is closed, it must still renew
+    /// the remaining locks, accept their commits, and assign no further queue.
+    ///
+    /// By default, the member leaves only when the source is closed.
+    fn leave_group(&mut self) {}
 }
 
 /// Correlates a lock request with its responses, which may arrive out of order. The engine chooses

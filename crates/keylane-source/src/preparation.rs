@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use crate::SeekTo;
+use crate::{ProblemReporter, SeekTo};
 
 /// The argument of [`Source::prepare`](crate::Source::prepare).
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Preparation {
     /// The start position that the consumer sets. `None` selects the source's
@@ -16,11 +16,18 @@ pub struct Preparation {
     pub own_topics: Vec<String>,
     /// How long the call may block. With zero, the source must not contact its broker.
     pub timeout: Duration,
+    /// Where the source reports the problems that do not keep it from working.
+    pub problems: ProblemReporter,
 }
 
 impl Default for Preparation {
     fn default() -> Self {
-        // This allows for a TLS handshake, a login and a few round trips.
-        Self { start: None, own_topics: Vec::new(), timeout: Duration::from_secs(5) }
+        Self {
+            start: None,
+            own_topics: Vec::new(),
+            // This allows for a TLS handshake, a login and a few round trips.
+            timeout: Duration::from_secs(5),
+            problems: ProblemReporter::default(),
+        }
     }
 }

@@ -125,7 +125,8 @@ pub trait Source: Send {
     fn revoke_time(&mut self, wanted: Duration) -> Duration;
 
     /// Completes a [`SourceEvent::Revoking`]: the queue is drained and its last commit has a
-    /// result, so another member may take it. The engine also calls it for a queue that has failed.
+    /// result, so another member may take it. The engine also calls it for a queue that has failed,
+    /// and after [`QueueLocks::leave_group`].
     fn release(&mut self, queue: QueueId);
 
     /// Returns a handle that wakes a blocked [`poll`](Self::poll) from any thread.
@@ -183,94 +184,6 @@ pub trait Source: Send {
     ) -> Result<(), SourceError>;
 }
 
-#[deny(clippy::missing_trait_methods, reason = "a default would hide the source's own method")]
-impl<S: Source + ?Sized> Source for Box<S> {
-    fn prepare(&mut self, preparation: &Preparation) {
-        (**self).prepare(preparation);
-    }
-    fn poll(
-        &mut self,
-        limits: FetchLimits,
-        wait: Duration,
-        events: &mut Vec<SourceEvent>,
-    ) -> Result<(), SourceError> {
-        (**self).poll(limits, wait, events)
-    }
-    fn seek(&mut self, queue: QueueId, to: SeekTo) {
-        (**self).seek(queue, to);
-    }
-    fn pause(&mut self, queue: QueueId) {
-        (**self).pause(queue);
-    }
-    fn resume(&mut self, queue: QueueId) {
-        (**self).resume(queue);
-    }
-    fn commit(&mut self, commit: Commit) {
-        (**self).commit(commit);
-    }
-    fn look_up_committed(&mut self, queue: QueueId) {
-        (**self).look_up_committed(queue);
-    }
-    fn settle_start(&mut self, queue: QueueId, start: SeekTo) {
-        (**self).settle_start(queue, start);
-    }
-    fn default_order(&self) -> Option<Arc<dyn DefaultOrder>> {
-        (**self).default_order()
-    }
-    fn confirm_end(&mut self) -> Result<bool, SourceError> {
-        (**self).confirm_end()
-    }
-    fn status(&self) -> SourceStatus {
-        (**self).status()
-    }
-    fn revoke_time(&mut self, wanted: Duration) -> Duration {
-        (**self).revoke_time(wanted)
-    }
-    fn release(&mut self, queue: QueueId) {
-        (**self).release(queue);
-    }
-    fn waker(&self) -> SourceWaker {
-        (**self).waker()
-    }
-    fn recycle(&mut self, emptied: Vec<Message>) {
-        (**self).recycle(emptied);
-    }
-    fn advice(&self, symptom: crate::advice::Symptom) -> Option<&'static str> {
-        (**self).advice(symptom)
-    }
-
-    fn traffic(&self) -> Traffic {
-        (**self).traffic()
-    }
-    fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
-        (**self).locks()
-    }
-    fn transactions(&mut self) -> Option<&mut dyn Transactions> {
-        (**self).transactions()
-    }
-    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
-        (**self).output_sink()
-    }
-    fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
-        (**self).tracer()
-    }
-    fn close(
-        &mut self,
-        timeout: Duration,
-        events: &mut Vec<SourceEvent>,
-    ) -> Result<(), SourceError> {
-        (**self).close(timeout, events)
-    }
-
-    fn info(&self) -> SourceInfo {
-        (**self).info()
-    }
-
-    fn queue_info(&self, queue: QueueId) -> QueueInfo {
-        (**self).queue_info(queue)
-    }
-}
-
 /// The state of a source as a whole, apart from its queues.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
@@ -287,6 +200,11 @@ pub enum SourceStatus {
     /// The source works, but needs an operator's attention. Health lists the error, and the
     /// consumer stays ready. The source logs the error itself.
     Degraded(SourceError),
+    /// The source works, but a condition that it has reported as a
+    /// [`Hazard::Impairment`](crate::Hazard::Impairment) has not ended. Health lists each of those
+    /// reports, and the consumer stays ready. As with `Degraded`, the change to `Working` counts as
+    /// a recovery.
+    Impaired,
 }
 
 /// Counters of the bytes that a source has downloaded. Both are monotonic.

@@ -56,8 +56,9 @@ pub fn read(path: impl AsRef<Path>, kind: Kind) -> io::Result<String> {
     kind.check_size(bytes.len())?;
     let (text, _, is_malformed) = encoding_rs::UTF_8.decode(&bytes);
     // UTF-16 without a mark and UTF-32 can decode without an error, but then have NUL characters.
-    let is_invalid = |c| c == '\0' || (is_malformed && c == char::REPLACEMENT_CHARACTER);
-    let Some(at) = text.find(is_invalid) else { return Ok(text.into_owned()) };
+    let invalid =
+        if is_malformed { text.find(['\0', char::REPLACEMENT_CHARACTER]) } else { text.find('\0') };
+    let Some(at) = invalid else { return Ok(text.into_owned()) };
     let line = text[..at].matches('\n').count() + 1;
     let problem = format!("line {line} is not valid text; save the file as UTF-8");
     Err(io::Error::new(ErrorKind::InvalidData, problem))

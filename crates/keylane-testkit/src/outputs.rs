@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use keylane_source::wrapper::Wrapper;
 use keylane_source::{
-    Commit, DefaultOrder, FetchLimits, Message, MessageParts, MessageTracer, Output, OutputBatch,
-    OutputSink, QueueId, QueueInfo, QueueLocks, SeekTo, Source, SourceError, SourceEvent,
-    SourceInfo, SourceStatus, SourceWaker, Traffic, Transactions, Unsent,
+    Commit, FetchLimits, Message, MessageParts, Output, OutputBatch, OutputSink, QueueId, Source,
+    SourceError, SourceEvent, SourceWaker, Transactions, Unsent,
 };
 use parking_lot::Mutex;
 
@@ -230,9 +230,18 @@ impl<S: Source> OutputSink for Storing<S> {
     }
 }
 
-#[deny(clippy::missing_trait_methods, reason = "a default would hide the source's own method")]
-impl<S: Source> Source for Storing<S> {
-    fn poll(
+impl<S: Source> Wrapper for Storing<S> {
+    type Inner = S;
+
+    fn inner(&self) -> &Self::Inner {
+        &self.source
+    }
+
+    fn inner_mut(&mut self) -> &mut Self::Inner {
+        &mut self.source
+    }
+
+    fn wrap_poll(
         &mut self,
         limits: FetchLimits,
         wait: Duration,
@@ -244,87 +253,15 @@ impl<S: Source> Source for Storing<S> {
         polled
     }
 
-    fn seek(&mut self, queue: QueueId, to: SeekTo) {
-        self.source.seek(queue, to);
-    }
-
-    fn pause(&mut self, queue: QueueId) {
-        self.source.pause(queue);
-    }
-
-    fn resume(&mut self, queue: QueueId) {
-        self.source.resume(queue);
-    }
-
-    fn commit(&mut self, commit: Commit) {
-        self.source.commit(commit);
-    }
-
-    fn look_up_committed(&mut self, queue: QueueId) {
-        self.source.look_up_committed(queue);
-    }
-
-    fn prepare(&mut self, preparation: &keylane_source::Preparation) {
-        self.source.prepare(preparation);
-    }
-
-    fn settle_start(&mut self, queue: QueueId, start: SeekTo) {
-        self.source.settle_start(queue, start);
-    }
-
-    fn default_order(&self) -> Option<Arc<dyn DefaultOrder>> {
-        self.source.default_order()
-    }
-
-    fn confirm_end(&mut self) -> Result<bool, SourceError> {
-        self.source.confirm_end()
-    }
-
-    fn status(&self) -> SourceStatus {
-        self.source.status()
-    }
-
-    fn revoke_time(&mut self, wanted: Duration) -> Duration {
-        self.source.revoke_time(wanted)
-    }
-
-    fn release(&mut self, queue: QueueId) {
-        self.source.release(queue);
-    }
-
-    fn waker(&self) -> SourceWaker {
-        self.source.waker()
-    }
-
-    fn recycle(&mut self, emptied: Vec<Message>) {
-        self.source.recycle(emptied);
-    }
-
-    fn advice(&self, symptom: keylane_source::advice::Symptom) -> Option<&'static str> {
-        self.source.advice(symptom)
-    }
-
-    fn traffic(&self) -> Traffic {
-        self.source.traffic()
-    }
-
-    fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
-        self.source.locks()
-    }
-
-    fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
-        self.source.tracer()
-    }
-
-    fn transactions(&mut self) -> Option<&mut dyn Transactions> {
+    fn wrap_transactions(&mut self) -> Option<&mut dyn Transactions> {
         self.is_transactional.then_some(self)
     }
 
-    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
+    fn wrap_output_sink(&mut self) -> Option<&mut dyn OutputSink> {
         (!self.is_transactional).then_some(self)
     }
 
-    fn close(
+    fn wrap_close(
         &mut self,
         timeout: Duration,
         events: &mut Vec<SourceEvent>,
@@ -333,13 +270,5 @@ impl<S: Source> Source for Storing<S> {
         let closed = self.source.close(timeout, events);
         self.settle(events, before);
         closed
-    }
-
-    fn info(&self) -> SourceInfo {
-        self.source.info()
-    }
-
-    fn queue_info(&self, queue: QueueId) -> QueueInfo {
-        self.source.queue_info(queue)
     }
 }

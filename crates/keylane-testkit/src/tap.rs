@@ -44,10 +44,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use keylane_source::wrapper::Wrapper;
 use keylane_source::{
-    Commit, DefaultOrder, FetchLimits, LockTag, Message, MessageTracer, Output, OutputCheck,
-    OutputSink, Preparation, QueueId, QueueInfo, QueueLocks, SeekTo, Source, SourceError,
-    SourceEvent, SourceInfo, SourceStatus, SourceWaker, Traffic, Transactions,
+    Commit, FetchLimits, LockTag, Output, OutputCheck, Preparation, QueueId, QueueLocks, SeekTo,
+    Source, SourceError, SourceEvent, SourceInfo, Transactions,
 };
 
 #[cfg(test)]
@@ -195,9 +195,18 @@ impl<S, T: Tap> Pair<S, T> {
     }
 }
 
-#[deny(clippy::missing_trait_methods, reason = "a default would hide the source's own method")]
-impl<S: Source, T: Tap> Source for Tapped<S, T> {
-    fn poll(
+impl<S: Source, T: Tap> Wrapper for Tapped<S, T> {
+    type Inner = S;
+
+    fn inner(&self) -> &Self::Inner {
+        &self.0.source
+    }
+
+    fn inner_mut(&mut self) -> &mut Self::Inner {
+        &mut self.0.source
+    }
+
+    fn wrap_poll(
         &mut self,
         limits: FetchLimits,
         wait: Duration,
@@ -209,89 +218,49 @@ impl<S: Source, T: Tap> Source for Tapped<S, T> {
         polled
     }
 
-    fn seek(&mut self, queue: QueueId, to: SeekTo) {
+    fn wrap_seek(&mut self, queue: QueueId, to: SeekTo) {
         self.0.tap.seek(&mut self.0.source, queue, to);
     }
 
-    fn pause(&mut self, queue: QueueId) {
+    fn wrap_pause(&mut self, queue: QueueId) {
         self.0.tap.pause(&mut self.0.source, queue);
     }
 
-    fn resume(&mut self, queue: QueueId) {
+    fn wrap_resume(&mut self, queue: QueueId) {
         self.0.tap.resume(&mut self.0.source, queue);
     }
 
-    fn commit(&mut self, commit: Commit) {
+    fn wrap_commit(&mut self, commit: Commit) {
         self.0.tap.commit(&mut self.0.source, commit);
     }
 
-    fn look_up_committed(&mut self, queue: QueueId) {
+    fn wrap_look_up_committed(&mut self, queue: QueueId) {
         self.0.tap.look_up_committed(&mut self.0.source, queue);
     }
 
-    fn prepare(&mut self, preparation: &Preparation) {
+    fn wrap_prepare(&mut self, preparation: &Preparation) {
         self.0.tap.prepare(&mut self.0.source, preparation);
     }
 
-    fn settle_start(&mut self, queue: QueueId, start: SeekTo) {
+    fn wrap_settle_start(&mut self, queue: QueueId, start: SeekTo) {
         self.0.tap.settle_start(&mut self.0.source, queue, start);
     }
 
-    fn default_order(&self) -> Option<Arc<dyn DefaultOrder>> {
-        self.0.source.default_order()
-    }
-
-    fn confirm_end(&mut self) -> Result<bool, SourceError> {
-        self.0.source.confirm_end()
-    }
-
-    fn status(&self) -> SourceStatus {
-        self.0.source.status()
-    }
-
-    fn revoke_time(&mut self, wanted: Duration) -> Duration {
-        self.0.source.revoke_time(wanted)
-    }
-
-    fn release(&mut self, queue: QueueId) {
+    fn wrap_release(&mut self, queue: QueueId) {
         self.0.tap.release(&mut self.0.source, queue);
     }
 
-    fn traffic(&self) -> Traffic {
-        self.0.source.traffic()
-    }
-
-    fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
-        self.0.source.tracer()
-    }
-
-    fn advice(&self, symptom: keylane_source::advice::Symptom) -> Option<&'static str> {
-        self.0.source.advice(symptom)
-    }
-
-    fn waker(&self) -> SourceWaker {
-        self.0.source.waker()
-    }
-
-    fn recycle(&mut self, emptied: Vec<Message>) {
-        self.0.source.recycle(emptied);
-    }
-
-    fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
+    fn wrap_locks(&mut self) -> Option<&mut dyn QueueLocks> {
         self.0.lease = self.0.source.locks()?.lease();
         Some(&mut self.0)
     }
 
-    fn transactions(&mut self) -> Option<&mut dyn Transactions> {
+    fn wrap_transactions(&mut self) -> Option<&mut dyn Transactions> {
         self.0.output_max = self.0.source.transactions()?.output_max();
         Some(&mut self.0)
     }
 
-    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
-        self.0.source.output_sink()
-    }
-
-    fn close(
+    fn wrap_close(
         &mut self,
         timeout: Duration,
         events: &mut Vec<SourceEvent>,
@@ -303,7 +272,7 @@ impl<S: Source, T: Tap> Source for Tapped<S, T> {
         closed
     }
 
-    fn info(&self) -> SourceInfo {
+    fn wrap_info(&self) -> SourceInfo {
         let mut info = self.0.source.info();
         let limit = self.0.tap.metadata_max(&self.0.source);
         // A tap that changes the limit changes it for all commits.
@@ -312,10 +281,6 @@ impl<S: Source, T: Tap> Source for Tapped<S, T> {
             info.final_metadata_max = None;
         }
         info
-    }
-
-    fn queue_info(&self, queue: QueueId) -> QueueInfo {
-        self.0.source.queue_info(queue)
     }
 }
 
@@ -334,6 +299,12 @@ impl<S: Source, T: Tap> QueueLocks for Pair<S, T> {
     fn release(&mut self, queues: &[QueueId]) {
         if let Some(locks) = self.source.locks() {
             self.tap.unlock(locks, queues);
+        }
+    }
+
+    fn leave_group(&mut self) {
+        if let Some(locks) = self.source.locks() {
+            locks.leave_group();
         }
     }
 }

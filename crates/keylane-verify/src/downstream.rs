@@ -7,6 +7,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use crate::goals::Miss;
+use crate::sim::{Failure, Summary};
 
 mod adaptive;
 mod backlog;
@@ -45,9 +46,26 @@ pub fn checks() -> impl Iterator<Item = Check> {
         tenants::checks(),
         batches::checks(),
         backlog::checks(),
+        backlog::waiting::checks(),
+        backlog::per_key::checks(),
     ]
     .into_iter()
     .flatten()
+}
+
+/// Runs the checks of waiting with this seed, in the form in which planted faults are searched.
+///
+/// # Errors
+///
+/// A check has missed a target.
+pub fn run_waiting(seed: u64) -> Result<Summary, Box<Failure>> {
+    for check in backlog::waiting::checks() {
+        if let Some(missed) = check.run(seed).into_iter().find(|figure| !figure.is_met()) {
+            let violation = format!("{}: {missed}", check.name);
+            return Err(Box::new(Failure { seed, violation, plan: check.name, trace: Vec::new() }));
+        }
+    }
+    Ok(Summary::default())
 }
 
 impl Check {

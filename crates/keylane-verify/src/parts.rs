@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use keylane_source::{CommitTag, Offset, Position, QueueId, Source, SourceEvent, Watermark};
 
+use crate::config::Setting;
 use crate::config::{CircuitBreaker, Config, FlowConfig, Rate, RouteBy, Tenants};
 use crate::listener::IntoListener;
 use crate::pipeline::execute::thread::ShardThread;
@@ -79,7 +80,7 @@ impl<S: Source> Inline<S> {
                 Ok(it.payload_bytes().map(|it| it.slice(range.clone())))
             }
         };
-        let in_flight_max = in_flight.unwrap_or(Config::default().in_flight_max);
+        let in_flight_max = in_flight.map_or(Config::default().in_flight_max, Setting::Chosen);
         let config = Config {
             route_by: match options {
                 Options::RouteBy => Some(route_by),
@@ -92,10 +93,9 @@ impl<S: Source> Inline<S> {
             shards,
             flow,
             in_flight_max,
-            has_in_flight_max: in_flight.is_some(),
             in_flight_bytes_max: usize::MAX >> 1,
             span_max: u64::MAX,
-            channel_capacity: (2 * in_flight_max / shards).max(1_024),
+            channel_capacity: (2 * in_flight_max.get() / shards).max(1_024),
             fetch_max: pull,
             commit_interval: Duration::from_secs(3_600),
             hasher: Some(Arc::new(move |key| hasher.hash_one(key))),

@@ -48,6 +48,7 @@ mod operator;
 mod orderly;
 mod orders;
 mod outputs;
+mod per_key;
 mod plan;
 mod process;
 pub(crate) mod random;
@@ -87,7 +88,7 @@ const STEPS_MAX: u64 = 5_000_000;
 const CHAOS_STEPS_MAX: u64 = 100_000;
 
 /// Statistics of a successful run.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct Summary {
     /// A hash of the run's events: equal for equal seeds, and different for nearly any other run.
@@ -226,7 +227,8 @@ impl Simulation {
             .with_outputs(seed)
             .with_handover(seed);
         let plan = plan.with_flow_control(seed).with_tenants(seed).with_crashes(seed);
-        let plan = Arc::new(plan.with_newest_per_key(seed).with_two_orders(seed).with_limits(seed));
+        let plan = plan.with_newest_per_key(seed).with_two_orders(seed).with_limits(seed);
+        let plan = Arc::new(plan.with_calls_per_key(seed));
         let start = origin();
         crate::time::Clock.set_unix(start, Duration::ZERO);
         let mut world = World::new(Arc::clone(&plan), random, start, in_words);

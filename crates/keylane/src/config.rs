@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use keylane_source::{Message, SeekTo};
 
+pub(crate) use self::setting::Setting;
 use crate::error::Error;
 use crate::observer::Observer;
 use crate::outcome::BoxError;
@@ -18,6 +19,7 @@ mod failure;
 mod flow;
 mod order;
 mod rules;
+mod setting;
 mod tenants;
 mod topics;
 
@@ -29,7 +31,7 @@ pub(crate) use order::{FormerOrder, RoutingCodes, TopicRouting};
 pub(crate) use rules::is_of_topic;
 pub use rules::{Effect, Rule, Subject, Until};
 pub use tenants::{Limits, Tenants};
-pub use topics::IndependentTopic;
+pub use topics::{Calls, IndependentTopic};
 
 /// The default time between two transactions while outputs wait. With the transaction itself, an
 /// output is then readable within 200 ms. Each transaction costs the broker several writes.
@@ -135,8 +137,10 @@ const PER_SHARD_MIN: usize = 64;
 
 /// Large batches raise the defaults of `in_flight_max` and `channel_capacity`, but only up to
 /// `in_flight_bytes_max` divided by this number. The number is the engine's own memory per message
-/// in bytes, including the channel slot. The byte budget does not count that memory.
+/// in bytes. The byte budget does not count that memory.
 const BYTES_PER_SLOT: usize = 512;
+/// The most messages that large batches add to those defaults, for all shards together.
+const DERIVED_MAX: usize = 1 << 24;
 
 /// A consumer's options. The builder's methods document each of them.
 #[derive(Clone)]
@@ -145,17 +149,17 @@ pub(crate) struct Config {
     pub(crate) shards: usize,
     pub(crate) pin_shards: bool,
     pub(crate) channel_capacity: usize,
-    pub(crate) has_channel_capacity: bool,
     pub(crate) batch_max: usize,
-    pub(crate) has_batch_max: bool,
+    /// Whether the listener takes calls per key.
+    pub(crate) is_per_key: bool,
+    pub(crate) restart_on_newer: u8,
     pub(crate) linger: Duration,
     pub(crate) fetch_max: usize,
     /// How far a fetch may grow beyond `fetch_max`. Setting that option fixes this too; otherwise
     /// it is derived from the workers at the start.
     pub(crate) grown_fetch_max: Option<usize>,
     pub(crate) fetch_bytes_max: usize,
-    pub(crate) in_flight_max: usize,
-    pub(crate) has_in_flight_max: bool,
+    pub(crate) in_flight_max: Setting<usize>,
     pub(crate) in_flight_bytes_max: usize,
     pub(crate) queue_in_flight_max: Option<usize>,
     pub(crate) span_max: u64,
@@ -173,10 +177,8 @@ pub(crate) struct Config {
     pub(crate) commit_count: Option<u64>,
     /// The start position, or `None` for the source's default.
     pub(crate) start_from: Option<StartFrom>,
-    pub(crate) out_of_range: OutOfRange,
-    pub(crate) out_of_range_is_explicit: bool,
-    pub(crate) no_key: NoKey,
-    pub(crate) no_key_is_explicit: bool,
+    pub(crate) out_of_range: Option<OutOfRange>,
+    pub(crate) no_key: Option<NoKey>,
     pub(crate) key_advice: Option<Arc<dyn keylane_source::advice::KeyAdvice>>,
     pub(crate) route_by: Option<RouteBy>,
     /// The topics to which `route_by` applies, or `None` for all topics.
@@ -206,8 +208,7 @@ pub(crate) struct Config {
     pub(crate) independent_topics: Vec<IndependentTopic>,
     /// The initial rules.
     pub(crate) rules: Vec<Rule>,
-    pub(crate) revoke_timeout: Duration,
-    pub(crate) revoke_is_explicit: bool,
+    pub(crate) revoke_timeout: Setting<Duration>,
     pub(crate) stop_timeout: Duration,
     pub(crate) stall_after: Duration,
     pub(crate) queue_locks: bool,
@@ -216,6 +217,8 @@ pub(crate) struct Config {
     pub(crate) thread_name: String,
     pub(crate) stack_size: usize,
     pub(crate) observer: Option<Arc<dyn Observer>>,
+    /// The problems that the source reports. Set at startup.
+    pub(crate) source_problems: Option<crossbeam_channel::Receiver<keylane_source::SourceProblem>>,
     pub(crate) hasher: Option<Hasher>,
     /// The time slice for which a queue may occupy a pool thread in queue-locked mode.
     pub(crate) slice: Duration,
@@ -229,15 +232,14 @@ impl Default for Config {
             shards: 16,
             pin_shards: false,
             channel_capacity: CHANNEL_CAPACITY,
-            has_channel_capacity: false,
             batch_max: 32,
-            has_batch_max: false,
+            is_per_key: false,
+            restart_on_newer: 0,
             linger: Duration::ZERO,
             fetch_max: 512,
             grown_fetch_max: None,
             fetch_bytes_max: 4 << 20,
-            in_flight_max: IN_FLIGHT,
-            has_in_flight_max: false,
+            in_flight_max: Setting::Default(IN_FLIGHT),
             in_flight_bytes_max: 64 << 20,
             queue_in_flight_max: None,
             span_max: 100_000,
@@ -251,10 +253,8 @@ impl Default for Config {
             transaction_interval: Some(TRANSACTION_INTERVAL),
             commit_count: None,
             start_from: None,
-            out_of_range: OutOfRange::default(),
-            out_of_range_is_explicit: false,
-            no_key: NoKey::default(),
-            no_key_is_explicit: false,
+            out_of_range: None,
+            no_key: None,
             key_advice: None,
             route_by: None,
             routed_topics: None,
@@ -275,8 +275,7 @@ impl Default for Config {
             tenants: None,
             independent_topics: Vec::new(),
             rules: Vec::new(),
-            revoke_timeout: Duration::from_secs(10),
-            revoke_is_explicit: false,
+            revoke_timeout: Setting::Default(Duration::from_secs(10)),
             // A container usually has 30 s between SIGTERM and SIGKILL.
             stop_timeout: Duration::from_secs(25),
             stall_after: Duration::from_secs(60),
@@ -286,6 +285,7 @@ impl Default for Config {
             thread_name: "keylane".to_owned(),
             stack_size: 2 << 20,
             observer: None,
+            source_problems: None,
             hasher: None,
             slice: SLICE,
             seed: 0,
@@ -299,9 +299,6 @@ const SHARDS_MAX: usize = 4_096;
 const BATCH_MAX: usize = 1 << 16;
 const MESSAGES_MAX: usize = 100_000_000;
 const BYTES_MAX: usize = 1 << 40;
-/// The maximum capacity of all channels together. They are allocated at startup, at over 100 bytes
-/// per message.
-const CHANNELS_MAX: usize = 1 << 24;
 const HOUR: Duration = Duration::from_secs(3_600);
 const MILLISECOND: Duration = Duration::from_millis(1);
 
@@ -310,26 +307,24 @@ impl Config {
     pub(crate) fn check(&self, has_sink: bool, one_lane: bool) -> Result<(), Error> {
         within("shards", self.shards, 1, SHARDS_MAX)?;
         within("channel_capacity", self.channel_capacity, 1, 1 << 20)?;
-        if self.shards.saturating_mul(self.channel_capacity) > CHANNELS_MAX {
-            let value = format!("{} with {} shards", self.channel_capacity, self.shards);
-            let allowed = format!("at most {CHANNELS_MAX} for all shards together");
-            return Err(Error::config("channel_capacity", value, allowed));
-        }
         within("batch_max", self.batch_max, 1, BATCH_MAX)?;
         within("linger", Shown(self.linger), Shown(Duration::ZERO), Shown(HOUR))?;
         within("fetch_max", self.fetch_max, 1, 1 << 20)?;
         within("fetch_bytes_max", self.fetch_bytes_max, 1, BYTES_MAX)?;
-        within("in_flight_max", self.in_flight_max, 1, MESSAGES_MAX)?;
+        within("in_flight_max", self.in_flight_max.get(), 1, MESSAGES_MAX)?;
         within("in_flight_bytes_max", self.in_flight_bytes_max, 1, BYTES_MAX)?;
         if let Some(messages) = self.queue_in_flight_max {
-            within("queue_in_flight_max", messages, 1, self.in_flight_max).map_err(|error| {
-                if messages > self.in_flight_max {
-                    let allowed = format!("1..={} (the option in_flight_max)", self.in_flight_max);
-                    Error::config("queue_in_flight_max", messages, allowed)
-                } else {
-                    error
-                }
-            })?;
+            within("queue_in_flight_max", messages, 1, self.in_flight_max.get()).map_err(
+                |error| {
+                    if messages > self.in_flight_max.get() {
+                        let allowed =
+                            format!("1..={} (the option in_flight_max)", self.in_flight_max.get());
+                        Error::config("queue_in_flight_max", messages, allowed)
+                    } else {
+                        error
+                    }
+                },
+            )?;
         }
         if let Some((_, bytes_max)) = self.spill {
             within("spill.bytes_max", bytes_max, 1, 1 << 50)?;
@@ -352,7 +347,12 @@ impl Config {
         if let Some(count) = self.commit_count {
             within("commit_count", count, 1, u64::MAX)?;
         }
-        within("revoke_timeout", Shown(self.revoke_timeout), Shown(MILLISECOND), Shown(HOUR))?;
+        within(
+            "revoke_timeout",
+            Shown(self.revoke_timeout.get()),
+            Shown(MILLISECOND),
+            Shown(HOUR),
+        )?;
         within("stop_timeout", Shown(self.stop_timeout), Shown(MILLISECOND), Shown(HOUR))?;
         within("stall_after", Shown(self.stall_after), Shown(MILLISECOND), Shown(24 * HOUR))?;
         within("stack_size", self.stack_size, 16 << 10, 1 << 30)?;
@@ -367,10 +367,33 @@ impl Config {
         self.check_key_options()?;
         self.check_newest_per_key(one_lane)?;
         self.check_tenants()?;
-        self.check_independent_topics()?;
+        self.check_independent_topics(has_sink)?;
         Rule::check_all(&self.rules, self, has_sink)?;
-        self.flow.check(&self.failure)?;
+        self.flow.check(self.failure_policies().any(FailurePolicy::is_limited))?;
         self.failure.check(has_sink)
+    }
+
+    /// Checks the options that concern calls per key. `is_exactly_once` tells whether the source stores
+    /// outputs in transactions.
+    pub(crate) fn check_key_calls(&self, is_exactly_once: bool) -> Result<(), Error> {
+        if self.restart_on_newer > 0 && !self.is_per_key {
+            let value = format!("{} with another listener", self.restart_on_newer);
+            return Err(Error::config("restart_on_newer", value, "0, or a listener per key"));
+        }
+        let (option, allowed) = if !self.has_key_calls() {
+            return Ok(());
+        } else if self.mode != Mode::KeySharded {
+            ("mode", "KeySharded")
+        } else if self.batch_distinct_keys {
+            ("batch_distinct_keys", "false")
+        } else if !self.linger.is_zero() {
+            ("linger", "zero, because such a call never waits for further messages")
+        } else if is_exactly_once {
+            ("exactly_once", "false, because a commit could cover only a part of such a call")
+        } else {
+            return Ok(());
+        };
+        Err(Error::config(option, "set together with calls per key", allowed))
     }
 
     /// Rejects queue-locked mode for a thread-bound listener, because shards have no dedicated
@@ -387,7 +410,7 @@ impl Config {
         let key_options = [
             ("tenants", self.tenants.is_some()),
             ("route_by", self.route_by.is_some()),
-            ("no_key", self.no_key != NoKey::default()),
+            ("no_key", self.no_key.unwrap_or_default() != NoKey::default()),
             ("spill", self.spill.is_some()),
             ("batch_distinct_keys", self.batch_distinct_keys),
             ("newest_per_key", self.newest_per_key.is_some()),
@@ -418,7 +441,7 @@ impl Config {
     /// Returns how long a call must have run before a revocation or a stop assumes that it will not
     /// return.
     pub(crate) fn stalled_after(&self) -> Duration {
-        self.stall_after.max(self.flow.call_timeout.unwrap_or_default())
+        self.stall_after.max(self.call_timeouts().max().unwrap_or_default())
     }
 
     /// Returns the version of the tenant function, or `None` if commit metadata may not list
@@ -441,19 +464,19 @@ impl Config {
         self.mode == Mode::KeySharded
     }
 
-    /// Recomputes the defaults that depend on `shards`, `batch_max` and the byte budget.
-    pub(crate) fn derive_defaults(&mut self) {
-        let affordable = (self.in_flight_bytes_max / BYTES_PER_SLOT).min(CHANNELS_MAX);
+    /// Computes the defaults that depend on `shards`, `batch_max` and the byte budget.
+    /// `channel_capacity` is the user's value of that option.
+    pub(crate) fn derive_defaults(&mut self, channel_capacity: Option<usize>) {
+        let affordable = (self.in_flight_bytes_max / BYTES_PER_SLOT).min(DERIVED_MAX);
         // Each shard needs room for its running batch and the next one.
         let batches = self.batch_max.min(BATCH_MAX) * 2;
         let per_shard = batches.min(affordable / self.shards.max(1)).max(PER_SHARD_MIN);
-        if !self.has_in_flight_max {
-            self.in_flight_max =
-                self.shards.saturating_mul(per_shard).clamp(IN_FLIGHT, MESSAGES_MAX);
+        if self.in_flight_max.chosen().is_none() {
+            let messages = self.shards.saturating_mul(per_shard).clamp(IN_FLIGHT, MESSAGES_MAX);
+            self.in_flight_max = Setting::Default(messages);
         }
-        if !self.has_channel_capacity {
-            self.channel_capacity = per_shard.min(self.in_flight_max).max(CHANNEL_CAPACITY);
-        }
+        let capacity = per_shard.min(self.in_flight_max.get()).max(CHANNEL_CAPACITY);
+        self.channel_capacity = channel_capacity.unwrap_or(capacity);
     }
 
     /// Lets the default fetch grow for this many threads or futures.
@@ -471,7 +494,7 @@ impl Config {
 
     /// Returns the in-flight limit for a single queue.
     pub(crate) fn queue_max(&self) -> usize {
-        self.queue_in_flight_max.unwrap_or(self.in_flight_max)
+        self.queue_in_flight_max.unwrap_or(self.in_flight_max.get())
     }
 }
 

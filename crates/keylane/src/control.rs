@@ -7,16 +7,12 @@ use keylane_source::{Offset, Position, QueueId};
 
 use crate::report::{HoldingState, ShownKey};
 
-/// The command and method that end a hold, for use in log and health messages.
-pub(crate) const RELEASE: &str = "`keylane release` (`Consumer::release_holds`)";
-/// The command and method that lift the dead-letter budget, for use in health messages.
-pub(crate) const LIFT_BUDGET: &str = "`keylane lift-budget` (`Consumer::lift_dead_letter_budget`)";
-/// The description of the consumer's pause in health reports.
-pub(crate) const PAUSED: &str =
-    "paused on request, until `Consumer::resume` (in a service, `keylane resume`)";
-/// The description of one queue's pause in health reports.
-pub(crate) const QUEUE_PAUSED: &str =
-    "paused on request, until `Consumer::resume_queue` (in a service, `keylane resume`)";
+/// The command that ends a hold, for use in log and health messages.
+pub(crate) const RELEASE: &str = "`keylane release`";
+/// The command that lifts the dead-letter budget, for use in health messages.
+pub(crate) const LIFT_BUDGET: &str = "`keylane lift-budget`";
+/// The description of a pause of the consumer or of one queue.
+pub(crate) const PAUSED: &str = "paused on request (in a service, until `keylane resume`)";
 
 /// A key that makes no progress in one queue, from
 /// [`Consumer::blocked_keys`](crate::Consumer::blocked_keys).
@@ -45,6 +41,31 @@ pub struct BlockedKey {
     pub error: Option<String>,
     /// The key's tenant, if the consumer has [tenants](crate::ConsumerBuilder::tenants).
     pub tenant: Option<ShownKey>,
+    /// The key's own wait, if it has one. A pause, a hold or a circuit breaker of its tenant or of
+    /// the consumer can delay the key further.
+    pub waits_for: Option<WaitReason>,
+    /// The remaining time of that wait, if a timer ends it.
+    #[cfg_attr(feature = "serde", serde(with = "crate::serialize"))]
+    pub wait_left: Option<Duration>,
+    /// The blocking message's timestamp. Unlike `age`, it survives a restart.
+    pub timestamp_ms: Option<i64>,
+}
+
+/// What a [`BlockedKey`] waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
+pub enum WaitReason {
+    /// The backoff after a failed attempt.
+    Backoff,
+    /// A delay that the listener has requested, such as that of a `Retry-After` header.
+    RequestedDelay,
+    /// The key's rate limit.
+    KeyRateLimit,
+    /// The removal of a [rule](crate::Rule) that pauses the key.
+    Rule,
+    /// Its turn in [crash isolation](crate::CrashIsolation).
+    CrashIsolation,
 }
 
 impl BlockedKey {
@@ -93,6 +114,25 @@ pub struct TenantStatus {
     /// workers.
     #[cfg_attr(feature = "serde", serde(skip))]
     pub(crate) is_at_own_limit: bool,
+}
+
+/// Selects keys by their queue and their routing key.
+pub(crate) type SelectsKey<'a> = &'a dyn Fn(QueueId, &[u8]) -> bool;
+
+/// The use of a [cap on calls](crate::Consumer::cap_calls) since it was last reported.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct CallUsage {
+    /// The most calls that ran at once.
+    pub peak: usize,
+    /// Whether a call had to wait for a limit.
+    pub has_waited: bool,
+}
+
+impl CallUsage {
+    pub(crate) fn record(&mut self, running: usize, is_waiting: bool) {
+        self.peak = self.peak.max(running);
+        self.has_waited |= is_waiting;
+    }
 }
 
 /// A tenant's recent activity, from
@@ -177,7 +217,8 @@ impl fmt::Display for TenantStatus {
 #[non_exhaustive]
 #[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(rename_all = "snake_case"))]
 pub enum Action {
-    /// Ends the message's backoff.
+    /// Ends the message's backoff, or the delay that the listener has requested for it. Pauses,
+    /// holds, limits and circuit breakers still apply.
     Retry,
     /// Skips the message.
     Skip,

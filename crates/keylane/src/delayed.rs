@@ -1,14 +1,13 @@
 //! A source wrapper that delays messages until they reach a given age.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use keylane_source::hold_back::{HoldBack, translate_reset};
+use keylane_source::wrapper::Wrapper;
 use keylane_source::{
-    Commit, DeadLetter, DefaultOrder, Fetch, FetchLimits, Message, MessageTracer, OutputSink,
-    Position, Preparation, QueueId, QueueInfo, QueueLocks, SeekTo, Source, SourceError,
-    SourceEvent, SourceInfo, SourceStatus, SourceWaker, Traffic, Transactions,
+    DeadLetter, Fetch, FetchLimits, Message, Position, QueueId, QueueInfo, SeekTo, Source,
+    SourceError, SourceEvent,
 };
 
 use crate::time::Clock;
@@ -51,11 +50,11 @@ const HELD_BYTES_MAX: usize = 16 << 20;
 pub struct Delayed<S> {
     source: S,
     age: Duration,
-    queues: BTreeMap<QueueId, Held>,
+    queues: BTreeMap<QueueId, DelayedQueue>,
 }
 
 #[derive(Debug, Default)]
-struct Held {
+struct DelayedQueue {
     /// The held-back messages and their due times. The source's queue is paused while there are
     /// any.
     messages: HoldBack<Duration>,
@@ -101,7 +100,8 @@ impl<S: Source> Delayed<S> {
 
     /// Holds back the first message of a fetch that is not due yet, and all messages after it.
     fn hold_young(&mut self, fetch: &mut Fetch, now: Duration) {
-        let Held { messages: held, schedule, .. } = self.queues.entry(fetch.queue).or_default();
+        let DelayedQueue { messages: held, schedule, .. } =
+            self.queues.entry(fetch.queue).or_default();
         schedule.record_end(fetch.end, now, self.age);
         let due_at = |message: &Message| due_time(message, self.age, schedule, now);
         let due =
@@ -143,7 +143,7 @@ impl<S: Source> Delayed<S> {
         let queue = event.queue();
         match event {
             SourceEvent::Fetched(fetch) => self.hold_young(fetch, now),
-            SourceEvent::Assigned { .. } => _ = self.queues.insert(queue, Held::default()),
+            SourceEvent::Assigned { .. } => _ = self.queues.insert(queue, DelayedQueue::default()),
             SourceEvent::Lost { .. } => _ = self.queues.remove(&queue),
             SourceEvent::End { end, .. } => {
                 let held = self.queues.entry(queue).or_default();
@@ -176,9 +176,18 @@ impl<S: Source> Delayed<S> {
     }
 }
 
-#[deny(clippy::missing_trait_methods, reason = "a default would hide the source's own method")]
-impl<S: Source> Source for Delayed<S> {
-    fn poll(
+impl<S: Source> Wrapper for Delayed<S> {
+    type Inner = S;
+
+    fn inner(&self) -> &Self::Inner {
+        &self.source
+    }
+
+    fn inner_mut(&mut self) -> &mut Self::Inner {
+        &mut self.source
+    }
+
+    fn wrap_poll(
         &mut self,
         limits: FetchLimits,
         wait: Duration,
@@ -200,17 +209,17 @@ impl<S: Source> Source for Delayed<S> {
         polled
     }
 
-    fn seek(&mut self, queue: QueueId, to: SeekTo) {
+    fn wrap_seek(&mut self, queue: QueueId, to: SeekTo) {
         self.source.seek(queue, to);
         self.drop_held(queue);
     }
 
-    fn pause(&mut self, queue: QueueId) {
+    fn wrap_pause(&mut self, queue: QueueId) {
         self.queues.entry(queue).or_default().is_paused = true;
         self.source.pause(queue);
     }
 
-    fn resume(&mut self, queue: QueueId) {
+    fn wrap_resume(&mut self, queue: QueueId) {
         let held = self.queues.entry(queue).or_default();
         held.is_paused = false;
         if held.messages.is_empty() {
@@ -218,88 +227,12 @@ impl<S: Source> Source for Delayed<S> {
         }
     }
 
-    fn commit(&mut self, commit: Commit) {
-        self.source.commit(commit);
-    }
-
-    fn look_up_committed(&mut self, queue: QueueId) {
-        self.source.look_up_committed(queue);
-    }
-
-    fn prepare(&mut self, preparation: &Preparation) {
-        self.source.prepare(preparation);
-    }
-
-    fn settle_start(&mut self, queue: QueueId, start: SeekTo) {
-        self.source.settle_start(queue, start);
-    }
-
-    fn default_order(&self) -> Option<Arc<dyn DefaultOrder>> {
-        self.source.default_order()
-    }
-
-    fn confirm_end(&mut self) -> Result<bool, SourceError> {
-        self.source.confirm_end()
-    }
-
-    fn status(&self) -> SourceStatus {
-        self.source.status()
-    }
-
-    fn revoke_time(&mut self, wanted: Duration) -> Duration {
-        self.source.revoke_time(wanted)
-    }
-
-    fn release(&mut self, queue: QueueId) {
+    fn wrap_release(&mut self, queue: QueueId) {
         self.queues.remove(&queue);
         self.source.release(queue);
     }
 
-    fn waker(&self) -> SourceWaker {
-        self.source.waker()
-    }
-
-    fn recycle(&mut self, emptied: Vec<Message>) {
-        self.source.recycle(emptied);
-    }
-
-    fn traffic(&self) -> Traffic {
-        self.source.traffic()
-    }
-
-    fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
-        self.source.tracer()
-    }
-
-    fn advice(&self, symptom: keylane_source::advice::Symptom) -> Option<&'static str> {
-        self.source.advice(symptom)
-    }
-
-    fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
-        self.source.locks()
-    }
-
-    fn transactions(&mut self) -> Option<&mut dyn Transactions> {
-        self.source.transactions()
-    }
-
-    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
-        self.source.output_sink()
-    }
-
-    fn close(
-        &mut self,
-        timeout: Duration,
-        events: &mut Vec<SourceEvent>,
-    ) -> Result<(), SourceError> {
-        self.source.close(timeout, events)
-    }
-
-    fn info(&self) -> SourceInfo {
-        self.source.info()
-    }
-
-    fn queue_info(&self, queue: QueueId) -> QueueInfo {
+    fn wrap_queue_info(&self, queue: QueueId) -> QueueInfo {
         let mut info = self.source.queue_info(queue);
         info.due = {
             let now = Clock.unix();

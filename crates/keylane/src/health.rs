@@ -148,15 +148,33 @@ pub enum ProblemKind {
     KeyMissing,
     /// Every message of a topic has a new key, so no order is kept. Only a service checks this.
     KeysNeverRepeat,
+    /// The group commits past messages that the listener never gets: the source's filter has matched
+    /// none of a thousand messages, or the source has skipped an unreadable message.
+    SkippedMessages,
+    /// The broker has no message at some offsets, because of compaction or damage.
+    MissingMessages,
+    /// A topic's queues have changed in the last ten minutes, so a key's new messages can overtake
+    /// its unfinished ones.
+    KeysMoved,
+    /// A setting of the source limits the throughput, or the source thread uses a whole core.
+    Throughput,
 }
 
 impl ProblemKind {
     /// Returns whether this kind needs an operator's attention. The other kinds are notices, which
-    /// also occur in a valid setup: `AdaptiveLimit`, `Handover`, `Retry`, `Rule` and `Tenant`.
+    /// also occur in a valid setup: `AdaptiveLimit`, `Handover`, `KeysMoved`, `MissingMessages`,
+    /// `Retry`, `Rule`, `Tenant` and `Throughput`.
     pub fn is_error(self) -> bool {
         !matches!(
             self,
-            Self::AdaptiveLimit | Self::Handover | Self::Retry | Self::Rule | Self::Tenant
+            Self::AdaptiveLimit
+                | Self::Handover
+                | Self::KeysMoved
+                | Self::MissingMessages
+                | Self::Retry
+                | Self::Rule
+                | Self::Tenant
+                | Self::Throughput
         )
     }
 }

@@ -138,19 +138,24 @@ mod time;
 
 pub use builder::ConsumerBuilder;
 #[cfg(feature = "serde")]
-pub use builder::Options;
 #[doc(hidden)]
-pub use config::IndependentTopic;
+pub use builder::FailureOptions;
+#[cfg(feature = "serde")]
+pub use builder::Options;
 pub use config::{Adaptive, CircuitBreaker, CrashIsolation, DeadLetterBudget, Rate};
+#[doc(hidden)]
+pub use config::{Calls, IndependentTopic};
 pub use config::{Effect, Limits, Rule, Subject, Tenants, Until};
 pub use config::{Exhausted, FailurePolicy, Mode, NoKey, OutOfRange, Refused, StartFrom};
 pub use consumer::{Consumer, Stopper};
-#[doc(hidden)]
-pub use control::TenantUsage;
 pub use control::{Action, BlockedKey, ControlError};
+#[doc(hidden)]
+pub use control::{CallUsage, TenantUsage};
 pub use delayed::Delayed;
 pub use error::Error;
 pub use health::{Health, ProblemKind};
+#[doc(hidden)]
+pub use listener::for_all;
 pub use listener::{
     AsyncBatch, AsyncContext, Batch, BatchListener, Context, Executor, IntoListener, Listener,
     OrderlyContext, OrderlyListener, OrderlyStatus, TestCall, listen,

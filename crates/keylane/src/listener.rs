@@ -28,6 +28,7 @@ mod kinds;
 pub mod listen;
 mod message_trace;
 mod orderly;
+mod per_key;
 mod per_shard;
 mod stateful;
 mod test_call;
@@ -39,6 +40,8 @@ pub(crate) use orderly::PerOrderly;
 #[cfg(test)]
 pub(crate) use orderly::settle as settle_orderly;
 pub use orderly::{OrderlyContext, OrderlyListener, OrderlyStatus};
+#[doc(hidden)]
+pub use per_key::for_all;
 pub(crate) use per_shard::is_default_hook;
 pub use test_call::TestCall;
 
@@ -245,9 +248,10 @@ impl Batch<'_> {
     /// Returns why the call [is cancelled](Self::is_cancelled), if it is.
     pub fn cancel_reason(&self) -> Option<CancelReason> {
         let gate = &self.env.shared.gate;
+        let reported = || (0..self.len()).find_map(|at| self.call.report_cancel_reason(at, gate));
         self.call
             .cancel_reason(gate)
-            .and_then(|_| (0..self.len()).find_map(|at| self.call.report_cancel_reason(at, gate)))
+            .map(|reason| reported().unwrap_or(reason))
             .or_else(|| CancelReason::of_deadline(self.call.deadline(), self.env.shared.clock))
     }
 
@@ -300,6 +304,8 @@ pub struct Factory {
     pub(crate) per_message: bool,
     /// Whether each call must have messages of only one lane.
     pub(crate) one_lane: bool,
+    /// Whether each call takes all waiting messages of one key. It implies `one_lane`.
+    pub(crate) is_per_key: bool,
     /// Whether all threads call the same closure, so that any thread may handle any message.
     pub(crate) is_shared: bool,
     /// Whether an instance can be used only on the thread that created it.
@@ -358,6 +364,7 @@ impl Factory {
             make: Arc::new(make),
             per_message: true,
             one_lane: false,
+            is_per_key: false,
             is_shared: false,
             is_thread_bound: false,
             drops_on_revoke: false,
@@ -373,6 +380,14 @@ impl Factory {
 
     fn orderly(make: impl Fn(usize) -> Made + Send + Sync + 'static) -> Self {
         Self { one_lane: true, ..Self::per_batch(make) }
+    }
+
+    pub(crate) fn per_key(self) -> Self {
+        Self { one_lane: true, is_per_key: true, ..self }
+    }
+
+    pub(crate) fn is_orderly(&self) -> bool {
+        self.one_lane && !self.is_per_key
     }
 
     fn shared(self) -> Self {

@@ -47,9 +47,14 @@ pub enum Event {
     #[non_exhaustive]
     LookUpFailed { queue: QueueId, error: SourceError, failures: u32, again_in: Duration },
     /// An assigned queue has waited longer than `stall_after` for its lock or its committed offset.
-    /// The event is repeated while the queue waits.
+    /// The event is repeated while the queue waits. `error` says why the lock was not granted.
     #[non_exhaustive]
-    NotRead { queue: QueueId, waits_for: &'static str, waiting: Duration },
+    NotRead {
+        queue: QueueId,
+        waits_for: &'static str,
+        waiting: Duration,
+        error: Option<SourceError>,
+    },
     /// Another member holds the queue's lock, or the lock request failed.
     #[non_exhaustive]
     LockRefused { queue: QueueId, error: Option<SourceError> },
@@ -131,7 +136,14 @@ pub enum Event {
     },
     /// A listener call (or a ticket) has been running for longer than the option `stall_after`.
     #[non_exhaustive]
-    Stalled { queue: QueueId, offset: Offset, key: ShownKey, shard: usize, running_for: Duration },
+    Stalled {
+        queue: QueueId,
+        offset: Offset,
+        key: ShownKey,
+        shard: usize,
+        running_for: Duration,
+        is_ticket: bool,
+    },
     /// A listener's factory or one of its hooks has been running for longer than the option
     /// `stall_after`. Its shard's thread waits for it.
     #[non_exhaustive]
@@ -307,7 +319,7 @@ pub enum Event {
     #[non_exhaustive]
     WaitingForLocks { queues: usize, lasting: Duration, advice: Option<&'static str> },
     /// Most messages of a topic have no key, or its keys do not repeat. `what` says which, and
-    /// names the fix. Each of the two cases is reported once per topic.
+    /// names the fix. Each of the two cases is reported at most once an hour for each topic.
     #[non_exhaustive]
     UnsuitableKeys { topic: &'static str, what: String },
 }

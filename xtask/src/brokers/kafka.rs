@@ -158,6 +158,11 @@ pub(super) fn data(dir: &Path) -> PathBuf {
     dir.join("data")
 }
 
+/// Copies the jars of the usual version to this folder.
+pub(super) fn fetch(folder: &Path) -> Result<(), String> {
+    Jars(create_folder(folder)?).fetch(KafkaVersion::default())
+}
+
 /// The folder with Kafka's jars.
 struct Jars(PathBuf);
 

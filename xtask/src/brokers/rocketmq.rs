@@ -3,8 +3,8 @@
 //! The jars are fetched once with `mvn`. Everything is in one folder: jars, messages,
 //! configuration, logs and process ids. [`down`] keeps the messages, so a following [`up`] is a
 //! restart. Delete the folder to get an empty broker. [`up`] starts only the processes that are not
-//! running, such as the broker after [`kill_broker`]. [`Access::Proxy`] adds a second broker and a
-//! proxy.
+//! running, such as the broker after [`kill_broker`]. [`Access::Pair`] adds a second broker, and
+//! [`Access::Proxy`] a proxy too.
 //!
 //! - `bindAddress` does not cover the replication port, the proxy, the controller or 4.9.7, so a
 //!   Java agent replaces the wildcard address, and the sockets are checked after each start.
@@ -157,11 +157,12 @@ pub(super) fn status(dir: &Path) -> Result<Option<Running>, String> {
         return Ok(None);
     };
     let address = |process| folder.port(process).map(|port| format!("127.0.0.1:{port}"));
-    let proxy = match pid(PROXY)? {
-        Some(_) if pid(SECOND_BROKER)?.is_some() => Some(address(PROXY)?),
-        _ if folder.has_proxy() => return Ok(None),
-        _ => None,
-    };
+    for process in folder.processes().skip(2) {
+        if pid(process)?.is_none() {
+            return Ok(None);
+        }
+    }
+    let proxy = folder.has_proxy().then(|| address(PROXY)).transpose()?;
     let (name_server, secure) = (address(NAME_SERVER)?, secure::found(dir));
     Ok(Some(Running { name_server, name_server_pid, broker_pid, secure, proxy }))
 }
@@ -190,7 +191,7 @@ impl Folder {
 
     /// Returns the names of the servers, in the order in which they must start.
     fn processes(&self) -> impl Iterator<Item = &'static str> {
-        let more = self.has_proxy().then_some([SECOND_BROKER, PROXY]);
+        let more = [SECOND_BROKER, PROXY].map(|it| self.configuration(it).exists().then_some(it));
         [NAME_SERVER, BROKER].into_iter().chain(more.into_iter().flatten())
     }
 
@@ -215,6 +216,8 @@ impl Folder {
             let ports = self.port(PROXY).or_else(|_| free_ports().map(|[first, _]| first))?;
             let text = fill(RocketmqJars::PROXY).replace("{proxy}", &ports.to_string());
             write(&self.configuration(PROXY), &text.replace("{grpc}", &(ports + 1).to_string()))?;
+        }
+        if access == Access::Pair || self.has_proxy() {
             let port =
                 self.port(SECOND_BROKER).or_else(|_| free_ports().map(|[_, _, at, _]| at))?;
             let text = settings

@@ -23,7 +23,7 @@ use crate::integration::with_java;
 use crate::outcome::{Ended, Failure, say};
 
 const TOOLS: [&str; 3] =
-    ["confluent-kafka==2.16.2", "kubernetes-validate==1.37.0", "PyYAML==6.0.5"];
+    ["confluent-kafka==2.17.0", "kubernetes-validate==1.37.0", "PyYAML==6.0.5"];
 /// The oldest Kubernetes version that the sidecar example supports, and the newest that the
 /// validator knows.
 const KUBERNETES: [&str; 2] = ["1.33", "1.37"];

@@ -38,11 +38,11 @@ fn check_of(name: &str) -> Ended<Check> {
         "orders" => Check::Against(Broker::Kafka, &[], "account-4, change 3"),
         "locks" => Check::Against(Broker::Rocketmq, &[], "    256 "),
         "drill" | "plain_consumer" => Check::Compiled("the stage pages runs it"),
-        "hooks" => Check::Compiled("it runs until a signal, like the tutorial's service"),
+        "hooks" | "shop" => Check::Compiled("it runs until a signal, like the tutorial's service"),
         "production" => Check::Compiled("the stage bank runs it"),
         "notify" => Check::Compiled("the tests of keylane-cli run it on each broker"),
         "own_token" => Check::Compiled("it needs a token provider"),
-        "application" | "debezium" | "invoices" | "webhooks" => {
+        "application" | "chat" | "debezium" | "invoices" | "webhooks" => {
             Check::Compiled("the tests of keylane-service run it")
         }
         "async_kafka" | "service" | "shards" => {

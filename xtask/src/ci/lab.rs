@@ -27,6 +27,19 @@ pub(super) fn degraded(_: Depth) -> Ended<Done> {
     measure(Suite::Degraded, "degraded")
 }
 
+pub(super) fn idle(_: Depth) -> Ended<Done> {
+    measure(Suite::Idle, "idle")
+}
+
+/// The brokers take turns, because the waits are a few milliseconds.
+pub(super) fn waiting(_: Depth) -> Ended<Done> {
+    with_java(|| {
+        let lab = Lab::build(&LabFlags::new(Suite::Waiting, None))?;
+        let run = |broker| save(&lab, Suite::Waiting, "waiting", broker);
+        run(Broker::Rocketmq).and(run(Broker::Kafka))
+    })
+}
+
 /// Compares this tree with the latest release.
 pub(super) fn workloads(_: Depth) -> Ended<Done> {
     let flags = LabFlags::new(Suite::Workloads, None);
@@ -59,14 +72,17 @@ fn run_quickly(suite: Suite, broker: Option<Broker>) -> Ended<Done> {
 fn measure(suite: Suite, stage: &str) -> Ended<Done> {
     with_java(|| {
         let lab = Lab::build(&LabFlags::new(suite, None))?;
-        let run = |broker: Broker| {
-            let command = lab.command(&LabFlags::new(suite, Some(broker)));
-            let shown = format!("cargo xtask ci --only {stage}");
-            Report::capture(command, shown, LIMIT)?.save(&report_file(stage, broker))
-        };
+        let run = |broker| save(&lab, suite, stage, broker);
         thread::scope(|scope| {
             let kafka = scope.spawn(|| run(Broker::Kafka));
             run(Broker::Rocketmq).and(kafka.join().unwrap_or_else(|panic| resume_unwind(panic)))
         })
     })
+}
+
+/// Runs a suite on one broker, and saves its results.
+fn save(lab: &Lab, suite: Suite, stage: &str, broker: Broker) -> Ended {
+    let command = lab.command(&LabFlags::new(suite, Some(broker)));
+    let shown = format!("cargo xtask ci --only {stage}");
+    Report::capture(command, shown, LIMIT)?.save(&report_file(stage, broker))
 }

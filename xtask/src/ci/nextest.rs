@@ -34,7 +34,13 @@ pub(crate) fn command(arguments: &[&str]) -> Ended<Command> {
 /// Returns a command that runs the test binary `PACKAGE::NAME`, or the unit tests of `PACKAGE`,
 /// including the ignored ones. The caller may append name filters and `--skip`.
 pub(crate) fn binary(id: &str) -> Ended<Command> {
-    workspace(&["--run-ignored=all", "-E", &format!("binary_id(={id})"), "--"])
+    binaries(&[id])
+}
+
+/// Like [`binary`], for several binaries, whose tests then run side by side.
+pub(crate) fn binaries(ids: &[&str]) -> Ended<Command> {
+    let filters: Vec<_> = ids.iter().map(|id| format!("binary_id(={id})")).collect();
+    workspace(&["--run-ignored=all", "-E", &filters.join(" | "), "--"])
 }
 
 /// Returns a command that runs the tests that these options select, from the same build as `cargo

@@ -16,7 +16,7 @@ use crate::integration::with_broker;
 use crate::outcome::{Ended, Failure};
 
 const SCRIPTS: &str = "crates/keylane-cli/tests/pipelines";
-const PACKAGES: [&str; 2] = ["confluent-kafka==2.16.2", "psycopg[binary,pool]==3.3.11"];
+const PACKAGES: [&str; 2] = ["confluent-kafka==2.17.0", "psycopg[binary,pool]==3.3.11"];
 const POMS: [(&str, &str); 3] = [
     ("connect", include_str!("pipelines/connect.xml")),
     ("converter", include_str!("pipelines/converter.xml")),

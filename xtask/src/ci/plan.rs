@@ -37,9 +37,9 @@ impl<'a> Plan<'a> {
                 _ if depth >= Depth::Deep => &mut plan.last,
                 (Group::Quick, _) if fails_fast => &mut plan.first,
                 (Group::Quick | Group::Short, Lane::Background) => &mut plan.background,
+                (Group::Quick | Group::Short, Lane::Second) => &mut plan.second,
                 (Group::Quick, _) => &mut plan.tests,
                 (Group::Short, Lane::Foreground) => &mut plan.foreground,
-                (Group::Short, Lane::Second) => &mut plan.second,
                 _ => &mut plan.last,
             };
             list.push(stage);

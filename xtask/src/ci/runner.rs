@@ -65,6 +65,10 @@ impl Runner {
         let mut results = run_all(&plan.first, run_here);
         thread::scope(|scope| {
             let background = scope.spawn(|| run_all(&plan.background, run_in_child));
+            if !plan.tests.is_empty() {
+                // Download while the tests are built. A stage that needs the jars reports a failure.
+                scope.spawn(xtask::brokers::prefetch);
+            }
             results.extend(run_all(&plan.tests, run_here));
             let second = scope.spawn(|| run_all(&plan.second, run_in_child));
             results.extend(run_all(&plan.foreground, run_here));

@@ -27,8 +27,7 @@ pub(super) struct Stage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Lane {
     Foreground,
-    /// The stage mostly waits for its own broker, so it runs concurrently with the later foreground
-    /// stages.
+    /// The stage mostly waits, so it runs concurrently with the later foreground stages.
     Second,
     /// The stage is CPU-bound and insensitive to timing, so it runs at low priority while others
     /// wait.
@@ -76,8 +75,8 @@ const fn background(group: Group, name: &'static str, what: &'static str, run: R
     Stage { lane: Lane::Background, ..stage(group, name, what, run) }
 }
 
-const fn second(name: &'static str, what: &'static str, run: Run) -> Stage {
-    Stage { lane: Lane::Second, ..stage(Short, name, what, run) }
+const fn second(group: Group, name: &'static str, what: &'static str, run: Run) -> Stage {
+    Stage { lane: Lane::Second, ..stage(group, name, what, run) }
 }
 
 const fn alone(name: &'static str, what: &'static str, run: Run) -> Stage {
@@ -91,7 +90,7 @@ const STAGES: &[Stage] = &[
     background(Quick, "patches", "the planted faults and the models, linted", code::patches),
     stage(Quick, "test", "the README's test command, and the other crates' tests", tests::run),
     stage(Quick, "compat", "the Rust blocks of the latest release's manual", compat::run),
-    stage(Quick, "scenarios", "the long tests, which cargo test ignores", scenarios::run),
+    second(Quick, "scenarios", "the long tests, which cargo test ignores", scenarios::run),
     stage(Short, "examples", "each example, its output checked", examples::run),
     stage(Short, "load", "the load generator, its JSON checked", load::run),
     stage(Short, "benches", "memory is bounded; in the long form, every benchmark", benches::run),
@@ -100,7 +99,7 @@ const STAGES: &[Stage] = &[
     stage(Short, "lab-sample", "each kind of listener in a group, on both brokers", lab::sample),
     stage(Short, "receivers", "keylane forward against Python", receivers::run),
     stage(Short, "kafka-shared", "adaptor, engine and command on one broker", kafka::shared),
-    second("rocketmq-5.3-shared", "the same", |depth| rocketmq::shared(Latest, depth)),
+    second(Short, "rocketmq-5.3-shared", "the same", |depth| rocketmq::shared(Latest, depth)),
     stage(Short, "pages", "the commands of the tutorial and the guides", pages::run),
     stage(Short, "prometheus", "dashboard and alerts", prometheus::run),
     background(Short, "sim", "the simulator: the corpus, and fixed seeds", sim::run),
@@ -129,6 +128,8 @@ const STAGES: &[Stage] = &[
     alone("workloads", "ordinary workloads, beside the latest release", lab::workloads),
     alone("handover", "stops, joins and kills, beside the usual clients", lab::handover),
     alone("degraded", "bad networks and troubled brokers, beside the same", lab::degraded),
+    alone("waiting", "messages beside backlogs and hanging calls", lab::waiting),
+    alone("idle", "the requests of a member without messages", lab::idle),
     alone("rocketmq-5.3-proxy", "two brokers", |depth| rocketmq::proxy(Latest, depth)),
     alone("kafka-state", "a state topic, also beside an earlier release", kafka::state),
     alone("kafka-faults", "the fault matrix on three nodes", kafka::faults),

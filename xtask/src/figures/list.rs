@@ -31,6 +31,7 @@ pub(super) enum Program {
 const THREADS: Program = Program::Bench { package: "benches", name: "threads" };
 const TASKS: Program = Program::Bench { package: "benches", name: "task_per_key" };
 const TENANTS: Program = Program::Bench { package: "benches", name: "tenants" };
+pub(super) const INPUTS: Program = Program::Bench { package: "benches", name: "kafka" };
 const SERVICE: Program = Program::Bench { package: "keylane-service", name: "service" };
 const FORWARD: Program = Program::Bench { package: "keylane-cli", name: "forward" };
 pub(super) const DATABASES: Program = Program::Bench { package: "example-bank", name: "databases" };
@@ -51,6 +52,8 @@ pub(super) const MEASUREMENTS: &[Measurement] = &[
     local("flights-locked", XTASK, "load --json --mode queue-locked --quick"),
     local("async", TASKS, "sleep yield ready many"),
     local("tenants", TENANTS, "flood"),
+    on(Kafka, "inputs", INPUTS, "inputs"),
+    on(Kafka, "links", INPUTS, "links"),
     on(Kafka, "parallel-consumer", XTASK, "peers kafka --warm-up 20 --window 10 --cases even-1ms"),
     on(Kafka, "decaton", XTASK, "peers kafka --what decaton --warm-up 20 --window 10"),
     on(Rocketmq, "java-client", XTASK, "peers rocketmq --warm-up 20 --window 5 --cases 4queues"),
@@ -62,6 +65,10 @@ pub(super) const MEASUREMENTS: &[Measurement] = &[
     on(Kafka, "service", SERVICE, "readme 1 once"),
     on(Kafka, "forwarder", FORWARD, "once"),
     on(Kafka, "memory", FORWARD, "footprint 600000 160000"),
+    Measurement { name: "idle-rocketmq", method: Method::Stage("idle", Rocketmq) },
+    Measurement { name: "idle-kafka", method: Method::Stage("idle", Kafka) },
+    Measurement { name: "waiting-rocketmq", method: Method::Stage("waiting", Rocketmq) },
+    Measurement { name: "waiting-kafka", method: Method::Stage("waiting", Kafka) },
     Measurement { name: "handover-rocketmq", method: Method::Stage("handover", Rocketmq) },
     Measurement { name: "handover-kafka", method: Method::Stage("handover", Kafka) },
     Measurement { name: "degraded-rocketmq", method: Method::Stage("degraded", Rocketmq) },

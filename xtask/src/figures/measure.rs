@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use xtask::brokers::{Broker, Place};
 
-use super::list::{DATABASES, Measurement, Method, Program};
+use super::list::{DATABASES, INPUTS, Measurement, Method, Program};
 use crate::ci::built::{Built, Kind, listed};
 use crate::ci::lab::report_file;
 use crate::ci::shell::{cargo, output};
@@ -30,6 +30,7 @@ const ROCKETMQ: &str = "-p xtask-engine --bin xtask-engine --features xtask-engi
 const KAFKA: &str = "-p xtask-engine --bin xtask-engine --features xtask-engine/kafka";
 const SERVICE: &str = "-p keylane-service -p keylane-cli --bench service --bench forward \
     --features keylane-service/kafka";
+const KAFKA_BENCH: &str = "-p benches --bench kafka --features benches/kafka";
 const BANK: &str = "-p example-bank --bench databases --features example-bank/kafka";
 
 pub(super) fn all(selected: &[&Measurement]) -> Ended {
@@ -79,6 +80,7 @@ fn each(selected: &[&Measurement], measure: impl Fn(&Measurement) -> Ended) -> E
 fn build(selected: &[&Measurement]) -> Ended<Vec<Built>> {
     let targets = selected.iter().filter_map(|it| match it.method {
         Method::Run(DATABASES, ..) => Some(BANK),
+        Method::Run(INPUTS, ..) => Some(KAFKA_BENCH),
         Method::Run(_, arguments, _) if arguments.starts_with("peers rocketmq") => Some(ROCKETMQ),
         Method::Run(_, arguments, _) if arguments.starts_with("peers kafka") => Some(KAFKA),
         Method::Run(Program::Xtask | Program::Bench { package: "benches", .. }, ..) => Some(ENGINE),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use super::list::MEASUREMENTS;
-use super::{degraded, handovers, outputs, round_trip, tables};
+use super::{degraded, handovers, outputs, round_trip, tables, waiting};
 use crate::folders::root;
 use crate::outcome::{Ended, Failure, say};
 use crate::report::Report;
@@ -64,6 +64,11 @@ fn value(name: &str, reports: &Reports) -> Ended<String> {
         "options" => tables::options(output(name)),
         "flights" | "flights-locked" => tables::flights(output(name)),
         "async" => tables::task_per_key(output(name)),
+        "inputs" => tables::inputs(output(name)),
+        "thread-memory" => tables::thread_memory(output("inputs")),
+        "links" => tables::links(output(name)),
+        "idle-kafka" => tables::idle("Kafka | a plain loop on rdkafka", output(name)),
+        "idle-rocketmq" => tables::idle("RocketMQ | Java's orderly consumer", output(name)),
         "tenants" => tables::tenants(output(name)),
         "parallel-consumer" | "decaton" | "java-client" => tables::peers(output(name)),
         "outputs-kafka" => outputs::table(output(name), outputs::KAFKA),
@@ -78,6 +83,7 @@ fn value(name: &str, reports: &Reports) -> Ended<String> {
         "service" => tables::service(output(name)),
         "forwarder" => tables::forwarder(output(name)),
         "memory" => tables::memory(output(name)),
+        "waiting" => waiting::table(output("waiting-kafka"), output("waiting-rocketmq")),
         "handovers" => handovers::summary(output("handover-rocketmq"), output("handover-kafka")),
         "degraded-rocketmq" => degraded::table("RocketMQ", output(name)),
         "degraded-kafka" => degraded::table("Kafka", output(name)),

@@ -52,6 +52,36 @@ pub(super) fn options(output: &str) -> Ended<String> {
     })
 }
 
+pub(super) fn inputs(output: &str) -> Ended<String> {
+    table(output, "input | compared with | msg/s: baseline Keylane | source thread", |row| {
+        let (rates, source) = (compared(row.numbers(2)?), Figure::median(row.number(3)?));
+        Ok(format!("{} | {} | {rates} | {source}", row.text(0), row.text(1)))
+    })
+}
+
+pub(super) fn links(output: &str) -> Ended<String> {
+    table(output, "case | settings | msg/s: loop Keylane | longest pause", |row| {
+        let rates = compared(row.numbers(2)?);
+        let pause = Figure::median(row.number(3)?).with_decimals_max(0);
+        Ok(format!("{} | {} | {rates} | {pause}", row.text(0), row.text(1)))
+    })
+}
+
+/// `labels` are the cells that name the broker and its usual client.
+pub(super) fn idle(labels: &str, output: &str) -> Ended<String> {
+    table(output, "queues | requests/s: usual Keylane", |row| {
+        let [usual, ours] = row.numbers(1)?.map(Figure::single);
+        Ok(format!("{labels} | {usual} | {ours} | {}", ours.over(usual)))
+    })
+}
+
+pub(super) fn thread_memory(output: &str) -> Ended<String> {
+    let figures = |line| str::strip_prefix(line, "kB per thread, by hand and Keylane: ");
+    let found = output.lines().find_map(figures).and_then(|it| it.split_once(' '));
+    let (by_hand, ours) = found.ok_or_else(|| Failure::other("inputs", "no memory per thread"))?;
+    Ok(format!("{ours} kB in Keylane, and {by_hand} kB with channels by hand"))
+}
+
 pub(super) fn flights(output: &str) -> Ended<String> {
     #[derive(Deserialize)]
     struct Run {

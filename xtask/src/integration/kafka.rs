@@ -10,7 +10,7 @@ use std::path::Path;
 use std::process::Command;
 
 use super::selection::{Selection, Suite};
-use super::{must_pass_at, tests, variable};
+use super::{LAB, must_pass_at, tests, tests_and_lab, variable};
 use crate::ci::shell::copy_this_program;
 use crate::ci::{Depth, examples, nextest};
 use crate::outcome::{Ended, Failure};
@@ -30,6 +30,10 @@ const SHARED: Selection = &[
     "dead_letters::",
     "topic_client::",
     "memory::",
+    "groups::kafka",
+    "long_calls::kafka",
+    "outputs::kafka",
+    "kafka::sending::",
     "--skip",
     "restart::",
     "--skip",
@@ -39,12 +43,13 @@ const SHARED: Selection = &[
 ];
 /// The test that upgrades its broker to 4.4.0, and those that then run on it.
 const RELEASES: Selection = &["outputs::releases::"];
-const AT_LEAST_ONCE: Selection = &["at_least_once", "--skip", "restart::"];
-const KILLS_AT_LEAST_ONCE: Selection = &["restart::at_least_once"];
+const AT_LEAST_ONCE: Selection =
+    &["at_least_once", "outputs::kafka", "stores_no_output_after", "--skip", "fenced"];
+const KILLS_AT_LEAST_ONCE: Selection = &["broker_kills::kafka_outputs"];
 const SECURE: Selection = &["tls::", "login::"];
 const ACLS: Selection = &["acls::"];
 const EXPIRY: Selection = &["expiry::"];
-const KILLS: Selection = &["restart::"];
+const KILLS: Selection = &["restart::", "broker_kills::kafka"];
 const COMMANDS: Selection = &["brokers::kafka", "group::kafka"];
 /// A slow test, which waits up to a minute for the takeover after a kill.
 const SCHEMA_CRASH: Selection = &["schema_crash::kafka"];
@@ -55,9 +60,9 @@ const UPGRADE: Selection = &["group::state::upgrade::kafka"];
 
 const MOCK_FAULTS: Selection = &["mock_cluster"];
 const FAULTS: Selection = &["real_cluster"];
-const SLOW_REQUESTS: Selection = &["slow_requests"];
-const RECOVERY: Selection = &["recovery::", "chaos::takeover::", "--skip", "coordinator_move"];
-const CHAOS: Selection = &["chaos::", "coordinator_move", "--skip", "chaos::takeover::"];
+const SLOW_REQUESTS: Selection = &["matrix::kafka::slow_requests"];
+const RECOVERY: Selection = &["recovery::", "takeovers::", "--skip", "coordinator_move"];
+const CHAOS: Selection = &["chaos::", "coordinator_move"];
 
 const RESTART: &str = "KEYLANE_KAFKA_RESTART";
 const VARIABLE: &str = "KEYLANE_KAFKA";
@@ -68,9 +73,9 @@ pub(super) const SUITES: &[Suite] = &[
         selections: &[SHARED, SECURE, ACLS, EXPIRY, KILLS, RELEASES],
     },
     Suite {
-        binary: "keylane-kafka::faults",
+        binary: LAB,
         variable: VARIABLE,
-        selections: &[MOCK_FAULTS, FAULTS, SLOW_REQUESTS, RECOVERY, CHAOS],
+        selections: &[SHARED, KILLS, MOCK_FAULTS, FAULTS, SLOW_REQUESTS, RECOVERY, CHAOS],
     },
     Suite {
         binary: "keylane-cli::it",
@@ -80,12 +85,12 @@ pub(super) const SUITES: &[Suite] = &[
 ];
 
 /// Runs the suites that share one broker.
-fn test_at(running: &Running, depth: Depth) -> Ended {
+fn test_at(running: &Running, place: &Place, depth: Depth) -> Ended {
     // The examples come first, because they expect topics that no test has written to.
     examples::run_against(running)?;
     // The tests mostly wait for sessions to expire, so run more of them at once than there are
     // cores.
-    let mut tests = tests("keylane-kafka", running)?;
+    let mut tests = tests_and_lab(running, place)?;
     tests.args(SHARED).env(nextest::THREADS, "4").env("KEYLANE_KAFKA_JARS", Place::kafka_jars());
     pass_kills(tests, depth, MEMBER_KILLS)?;
     let mut cli = super::tests("keylane-cli", running)?;
@@ -142,7 +147,7 @@ fn tls_features() -> &'static str {
 fn test_4_4(running: &Running, place: &Place, depth: Depth) -> Ended {
     let upgraded = Place { kafka_version: KafkaVersion::V4_4, ..place.clone() };
     test_restarts(running, &upgraded, ("KEYLANE_KAFKA_UPGRADE", RELEASES), depth)?;
-    let mut outputs = tests("keylane-kafka", running)?;
+    let mut outputs = tests_and_lab(running, &upgraded)?;
     outputs.args(AT_LEAST_ONCE).env(nextest::THREADS, "4");
     pass_kills(outputs, depth, MEMBER_KILLS)?;
     test_restarts(running, &upgraded, (RESTART, KILLS_AT_LEAST_ONCE), depth)
@@ -159,7 +164,7 @@ fn test_restarts(
     (variable, selection): (&str, Selection),
     depth: Depth,
 ) -> Ended {
-    let mut tests = tests("keylane-kafka", running)?;
+    let mut tests = tests_and_lab(running, place)?;
     tests.args(selection).env(nextest::THREADS, "1");
     let program = place.folder.join("xtask");
     copy_this_program(&program)?;

@@ -5,7 +5,7 @@ pub(crate) mod stages;
 use std::process::Command;
 
 use super::selection::{Selection, Suite};
-use super::{must_pass_at, tests};
+use super::{LAB, must_pass_at, tests, tests_and_lab};
 use crate::ci::{Depth, examples, nextest};
 use crate::outcome::Ended;
 use xtask::brokers::{Place, RocketmqVersion, Running};
@@ -29,6 +29,10 @@ const USUAL: Selection = &[
     "strict::real_broker",
     "reused_offsets::real_broker",
     "outputs::real_broker_with",
+    "groups::rocketmq",
+    "long_calls::rocketmq",
+    "outputs::rocketmq",
+    "broker_kills::rocketmq",
     COPIES,
     OUTPUTS,
     BATCHES,
@@ -110,6 +114,7 @@ pub(super) const SUITES: &[Suite] = &[
         variable: VARIABLE,
         selections: &[USUAL, TOPOLOGY, &[SECURE]],
     },
+    Suite { binary: LAB, variable: VARIABLE, selections: &[USUAL] },
     Suite {
         binary: "keylane-cli::it",
         variable: VARIABLE,
@@ -178,8 +183,7 @@ fn repeat(running: &Running, place: &Place, which: &[&str]) -> Ended<Command> {
 }
 
 fn rocketmq_tests(running: &Running, place: &Place) -> Ended<Command> {
-    let mut tests = tests("keylane-rocketmq", running)?;
-    tests.env("KEYLANE_ROCKETMQ_VERSION", place.version.name());
+    let mut tests = tests_and_lab(running, place)?;
     tests.envs(running.secure.iter().flat_map(|secure| secure.variables()));
     tests.envs(running.proxy.iter().map(|proxy| ("KEYLANE_ROCKETMQ_PROXY", proxy)));
     Ok(tests)

@@ -6,8 +6,8 @@ use super::rules::{code, is_published};
 use super::{Finding, is_production};
 
 /// The current counts. Lower them when you remove such constructs; never raise them.
-const ITS: usize = 755;
-const TUPLE_LETS: usize = 481;
+const ITS: usize = 734;
+const TUPLE_LETS: usize = 469;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Habits {

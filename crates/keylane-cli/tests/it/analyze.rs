@@ -37,7 +37,7 @@ fn the_speed_up_ends_at_the_number_of_keys() {
 fn the_recommendation_names_the_problem() {
     let keyless = advice(|n| format!(";{}", n % 4));
     assert_eq!(keyless["helps"], false);
-    assert!(keyless.to_string().contains("NoKey::Spread"), "{keyless}");
+    assert!(keyless.to_string().contains("Set no_key to spread"), "{keyless}");
     assert!(advice(|n| format!("{n};0")).to_string().contains("Almost no key repeats"));
     assert!(advice(|n| format!("{};{}", n % 7, n % 2)).to_string().contains("several partitions"));
 }

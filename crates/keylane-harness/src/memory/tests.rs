@@ -1,6 +1,8 @@
 //! Tests what the conformance suite omits: fairness among queues, wake-ups, and the topic's
 //! getters.
 
+use keylane_source::Source;
+
 use super::*;
 
 const LIMITS: FetchLimits = FetchLimits::new(3, 1 << 20);

@@ -258,18 +258,21 @@ impl Raw {
         (kind != Kind::RD_KAFKA_TIMESTAMP_NOT_AVAILABLE).then_some(time)
     }
 
+    /// Copies the headers. librdkafka allocates each one as it parses them. They are freed at once,
+    /// and not with the batch, so that the next message reuses the allocations.
     fn headers(&self, builder: &mut HeadersBuilder) -> Option<Headers> {
         let mut list = ptr::null_mut();
-        // SAFETY: the message is alive, and the call writes a pointer that lives as long as the
-        // message.
-        let found = unsafe { sys::rd_kafka_message_headers(self.0.as_ptr(), &raw mut list) };
+        // SAFETY: the message is alive, and no other thread uses it. On success, we own the list.
+        let found = unsafe { sys::rd_kafka_message_detach_headers(self.0.as_ptr(), &raw mut list) };
         Code::from(found).accepted().ok()?;
-        // SAFETY: the header list lives as long as the message, and the message is alive.
+        // SAFETY: the list is alive.
         let count = unsafe { sys::rd_kafka_header_cnt(list) };
         for index in 0..count {
             // SAFETY: the list is alive, and `index` is below its length.
             unsafe { push_header(list, index, builder) };
         }
+        // SAFETY: we own the list, and the builder has copied its contents.
+        unsafe { sys::rd_kafka_headers_destroy(list) };
         Some(builder.finish())
     }
 

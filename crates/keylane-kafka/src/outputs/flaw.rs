@@ -13,6 +13,9 @@ use crate::producer::KafkaProducer;
 /// the output again repeats its queue's uncommitted messages.
 const UNVERIFIED_FOR: Duration = Duration::from_secs(600);
 
+/// More than the bytes that a batch and its record add to a single output.
+const BATCH_OVERHEAD_MAX: u64 = 1_024;
+
 /// The fastest zstd level that uses entropy coding.
 const LEVEL: i32 = 1;
 
@@ -170,8 +173,33 @@ impl Verdict {
 
     /// Returns whether the topic is unchanged, as far as can be seen without sending the sample.
     pub(super) fn still_holds(&self, producer: &KafkaProducer) -> bool {
-        let Some(before) = &self.setting else { return self.since.elapsed() < UNVERIFIED_FOR };
-        read_setting(producer, self.flaw, &self.sample).ok().is_none_or(|now| now == *before)
+        let current = read_setting(producer, self.flaw, &self.sample).ok();
+        self.holds_under(current.as_deref(), self.since.elapsed())
+    }
+
+    /// Decides on a verdict of this `age`, given the `current` value of its setting.
+    fn holds_under(&self, current: Option<&str>, age: Duration) -> bool {
+        match (self.setting.as_deref(), current) {
+            (Some(before), Some(current)) if before != current => false,
+            (Some(before), _) if !self.is_allowed_by(before) => true,
+            (None, Some(current)) if self.is_allowed_by(current) => false,
+            // The setting is unknown, or does not explain the refusal. It is read after the refusal,
+            // so it may have been corrected in between.
+            _ => age < UNVERIFIED_FOR,
+        }
+    }
+
+    /// Returns whether this value of the flaw's setting certainly allows the sample.
+    fn is_allowed_by(&self, setting: &str) -> bool {
+        let limit = setting.parse::<u64>().ok();
+        match self.flaw {
+            Flaw::TooLarge => limit >= Some(self.sample.size() as u64 + BATCH_OVERHEAD_MAX),
+            Flaw::NoKey => !setting.contains("compact"),
+            Flaw::TooNew | Flaw::TooOld => {
+                lead_ms(&self.sample).is_some_and(|lead| limit >= Some(lead.unsigned_abs()))
+            }
+            Flaw::Invalid => false,
+        }
     }
 }
 
@@ -238,6 +266,32 @@ pub(super) mod tests {
         ] {
             let verdict = judged(code, sample, false);
             assert!(verdict.covers(&covered) && !verdict.covers(&other), "{verdict:?}");
+        }
+    }
+
+    #[test]
+    fn a_raised_limit_ends_a_verdict_whose_setting_was_unread_or_read_too_late() {
+        let output = Output::to("t").with_payload(vec![0; 80_000]);
+        let code = RDKafkaRespErr::RD_KAFKA_RESP_ERR_MSG_SIZE_TOO_LARGE.into();
+        let verdict = Verdict::new(code, &output, false, None).unwrap();
+        let low = Some("70000");
+        let high = Some("1000000");
+        // Columns: the setting at the refusal and now, and whether the verdict holds at first and
+        // after `UNVERIFIED_FOR`.
+        let rows = [
+            (low, low, [true, true]),
+            (low, None, [true, true]),
+            (low, high, [false, false]),
+            (None, high, [false, false]),
+            (None, low, [true, false]),
+            (None, None, [true, false]),
+            (high, high, [true, false]),
+        ];
+        for (before, current, expected) in rows {
+            let verdict = Verdict { setting: before.map(str::to_owned), ..verdict.clone() };
+            let holds =
+                [Duration::ZERO, UNVERIFIED_FOR].map(|age| verdict.holds_under(current, age));
+            assert_eq!(holds, expected, "{before:?}, {current:?}");
         }
     }
 }

@@ -23,7 +23,7 @@ mod stamp;
 pub(super) use catalog::{Catalog, Listing};
 pub(super) use clients::{CHECK_EVERY, Clients};
 use deletions::Deletions;
-pub(super) use growth::warn_of_growth;
+pub(super) use growth::report_growth;
 pub(super) use leaders::Leaders;
 use reach::Reachability;
 use recreation::Recreations;

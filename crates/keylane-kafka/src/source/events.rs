@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use keylane_source::{Offset, QueueId, ResetCause};
 
-use super::cluster::warn_of_growth;
+use super::cluster::report_growth;
 use super::context::context;
 use super::group::remedy;
 use super::offsets::report_reset;
@@ -28,7 +28,7 @@ impl KafkaSource {
                 Event::TokenWanted => self.client.refresh_token(),
                 Event::Log { level, facility, text } => {
                     self.detect_recreation(&text);
-                    warn_of_growth(&facility, &text);
+                    report_growth(&facility, &text, &self.options.problems);
                     self.group.on_log(&context!(self), &facility, &text, since, now);
                     self.cluster.on_log(&self.options, level, &facility, &text, now);
                     if level <= self.options.log_level {

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use keylane_source::{Commit, Message, Position, QueueId};
+use keylane_source::{Commit, Hazard, Message, Position, ProblemChange, QueueId};
 
 use super::cluster::Cluster;
 use super::context::Context;
@@ -106,7 +106,9 @@ impl Fetcher {
             by_leader.iter().map(Vec::len).max().unwrap_or(0)
         };
         if let Some(warning) = self.round_trips.tick(TICK, full, lagging) {
-            log::warn!("kafka group {}: {warning}", cx.options.group);
+            let text = format!("kafka group {}: {warning}", cx.options.group);
+            let change = ProblemChange::Occurred(text);
+            cx.options.problems.report(Hazard::Throughput, "round trips", change);
         }
     }
 }

@@ -310,6 +310,7 @@ fn a_letter_outlives_the_retention_of_its_message() {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn a_pattern_omits_the_dead_letter_topic_unless_it_is_named_or_a_retry_topic() {
     let cluster = Cluster::new(1);
     cluster.fill(0, 0..3);
@@ -374,6 +375,7 @@ fn only_a_retry_topic_takes_its_own_letters_and_only_after_a_delay() {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn settings_that_exclude_idempotence_build_a_producer() {
     let cluster = Cluster::new(1);
     let texts = ["acks=1", "acks=0", "retries=0", "request.required.acks=1", "max.in.flight=10"];

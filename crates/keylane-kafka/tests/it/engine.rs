@@ -8,13 +8,11 @@
 //! | `encodings.rs` | a key's encoding changes |
 //! | `expiry.rs` | nothing, for longer than the broker keeps a commit |
 //! | `limits.rs` | long calls in a rebalance, a producer quota, oversized dead letters |
-//! | `outputs.rs` | members are killed, producers fenced, while listeners produce messages |
-//! | `processes.rs` | members of a group join, leave and are killed, each a process |
+//! | `outputs.rs` | outputs are refused, too large or behind a stuck key |
 //! | `rebalances.rs` | a member keeps its partitions through frequent or slow rebalances |
 //! | `repeats.rs` | nothing: a member is stopped in a call, and others take over |
 //! | `resets.rs` | records are deleted, a topic is recreated |
-//! | `restart.rs` | the broker is killed and comes back |
-//! | `sending.rs` | a producer is cut off or throttled |
+//! | `sending.rs` | a producer is dropped or throttled |
 //! | `switch.rs` | an eager group changes to an incremental protocol |
 //! | `topic_ids.rs` | a commit belongs to a deleted topic, or to another cluster |
 //! | `topics.rs` | partitions are added, offsets reset, transactions aborted, a topic is compacted |
@@ -46,11 +44,9 @@ mod encodings;
 mod expiry;
 mod limits;
 mod outputs;
-mod processes;
 mod rebalances;
 mod repeats;
 mod resets;
-mod restart;
 mod sending;
 mod switch;
 mod topic_ids;

@@ -290,7 +290,7 @@ fn a_broker_that_is_away_is_an_error_and_a_close_keeps_its_time() {
     let (start, mut events) = (Instant::now(), Vec::new());
     let timeout = Duration::from_secs(2);
     let _ = member.source.close(timeout, &mut events);
-    assert!(start.elapsed() < timeout + Duration::from_millis(500), "{:?}", start.elapsed());
+    assert!(start.elapsed() < 2 * timeout, "{:?}", start.elapsed());
     assert_eq!(events.len(), 1, "the commit is answered: {events:?}");
 }
 

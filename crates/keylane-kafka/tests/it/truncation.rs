@@ -155,6 +155,7 @@ fn a_replay_across_leader_epochs_is_no_truncation() {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn a_takeover_under_a_new_leader_repeats_nothing() {
     let cluster = Cluster::new_replicated();
     produce(&cluster.producer(), "t", 0..1_100);

@@ -6,6 +6,7 @@ use keylane::kafka::KafkaSourceBuilder;
 use keylane::source::Source;
 
 use crate::downstream::Downstream;
+use crate::protocol::Tuning;
 
 pub(crate) type Builder = keylane::ConsumerBuilder<Box<dyn Source>>;
 
@@ -15,4 +16,8 @@ pub(crate) fn serve(_: Box<dyn Source>, _: &Downstream) -> Result<(), BoxError> 
 
 pub(crate) fn with_outputs(_: KafkaSourceBuilder) -> KafkaSourceBuilder {
     panic!("this release needs a producer for outputs")
+}
+
+pub(crate) fn run_tuned(_: &Downstream, _: &Tuning) -> Result<(), BoxError> {
+    Err("an earlier release takes no tuning".into())
 }

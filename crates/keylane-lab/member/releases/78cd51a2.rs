@@ -3,7 +3,11 @@
 #[path = "routes.rs"]
 mod routes;
 
+use keylane::BoxError;
 use keylane::kafka::KafkaSourceBuilder;
+
+use crate::downstream::Downstream;
+use crate::protocol::Tuning;
 
 pub(crate) use routes::serve;
 
@@ -11,4 +15,8 @@ pub(crate) type Builder = keylane::ConsumerBuilder;
 
 pub(crate) fn with_outputs(source: KafkaSourceBuilder) -> KafkaSourceBuilder {
     source.enable_outputs()
+}
+
+pub(crate) fn run_tuned(_: &Downstream, _: &Tuning) -> Result<(), BoxError> {
+    Err("an earlier release takes no tuning".into())
 }

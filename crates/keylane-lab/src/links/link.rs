@@ -96,7 +96,7 @@ impl Link {
     }
 
     /// Returns a link whose responses share this many megabits per second.
-    pub(crate) fn limited(round_trip: Duration, megabits: u32) -> Arc<Self> {
+    pub fn limited(round_trip: Duration, megabits: u32) -> Arc<Self> {
         let link = Self::new(round_trip, Some(megabits.into()));
         let weak = Arc::downgrade(&link);
         thread::spawn(move || share_until_dropped(&weak));

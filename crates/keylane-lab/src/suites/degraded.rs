@@ -18,7 +18,7 @@ use std::sync::mpsc::{self, Sender};
 use std::thread::{self, ScopedJoinHandle};
 use std::time::Instant;
 
-use xtask::brokers::Broker;
+use xtask::brokers::{Broker, Place};
 use xtask::lab_flags::LabRun;
 use xtask::outcome::{Ended, Failure, print, say};
 
@@ -39,15 +39,20 @@ struct Run {
 pub(super) fn run(broker: Broker, run: &LabRun) -> Ended {
     let cases = case::select(broker, &run.flags.cases, run.flags.quick)?;
     let folder = format!("degraded/{}-{}", broker.name(), std::process::id());
-    let has_java = cases.iter().any(|case| case.client == Client::Java);
-    let launcher = Launcher::new(&folder, &run.member, has_java)?;
+    if cases.iter().any(|case| case.client == Client::Java) {
+        Launcher::build_java(broker)
+            .map_err(|error| Failure::other("prepare the members", error))?;
+    }
+    let launcher = Launcher::new(&folder, &run.member)?;
     say(&format!("the members' logs are in {}", launcher.logs().display()));
     let needs_one = |case: &Case| {
         case.route == Route::Direct && case.shape().placement == Placement::FirstBroker
     };
     let is_single = broker == Broker::Rocketmq && cases.iter().all(needs_one);
-    let brokers =
-        brokers::start(broker, if is_single { Size::OneBroker } else { Size::SeveralBrokers })?;
+    let brokers = brokers::start(
+        Place::usual(broker),
+        if is_single { Size::OneBroker } else { Size::SeveralBrokers },
+    )?;
     let start = Instant::now();
     let (runs, stall) =
         concurrency::with_longest_stall(|| run_batches(&launcher, &*brokers, &cases));

@@ -15,9 +15,9 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::time::Instant;
 
-use xtask::brokers::Broker;
+use xtask::brokers::{Broker, Place};
 use xtask::lab_flags::LabRun;
-use xtask::outcome::{Ended, print, say};
+use xtask::outcome::{Ended, Failure, print, say};
 
 use crate::brokers::{self, Brokers, Size};
 use crate::driver::concurrency;
@@ -34,9 +34,12 @@ struct Run {
 
 pub(super) fn run(broker: Broker, run: &LabRun) -> Ended {
     let cases = case::select(broker, &run.flags.cases)?;
-    let has_java = cases.iter().any(|case| case.client == Client::Java);
-    let launcher = Launcher::new("handover", &run.member, has_java)?;
-    let brokers = brokers::start(broker, Size::OneBroker)?;
+    if cases.iter().any(|case| case.client == Client::Java) {
+        Launcher::build_java(broker)
+            .map_err(|error| Failure::other("prepare the members", error))?;
+    }
+    let launcher = Launcher::new("handover", &run.member)?;
+    let brokers = brokers::start(Place::usual(broker), Size::OneBroker)?;
     let start = Instant::now();
     let (runs, stall) =
         concurrency::with_longest_stall(|| run_overlapped(&launcher, &*brokers, &cases));

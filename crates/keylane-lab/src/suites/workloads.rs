@@ -11,13 +11,13 @@ use std::cmp::Reverse;
 use std::fmt;
 use std::time::Instant;
 
-use xtask::brokers::Broker;
+use xtask::brokers::{Broker, Place};
 use xtask::lab_flags::LabRun;
 use xtask::outcome::{Ended, print, say};
 
 use super::{require_none, select};
 use crate::brokers::{self, Brokers, Size};
-use crate::driver::{Scenario, concurrency};
+use crate::driver::{Scenario, Stream, concurrency};
 use crate::judge::Verdict;
 use crate::members::Launcher;
 use comparison::Finding;
@@ -45,13 +45,14 @@ pub(super) fn run(run: &LabRun) -> Ended {
         rows.extend(brokers.map(|broker| Row { scenario: scenario.clone(), broker }));
     }
     let rows = select(rows, &run.flags.cases)?;
-    let new = Launcher::new("workloads/new", &run.member, false)?;
-    let old = run.baseline.as_ref().map(|member| Launcher::new("workloads/old", member, false));
+    let new = Launcher::new("workloads/new", &run.member)?;
+    let old = run.baseline.as_ref().map(|member| Launcher::new("workloads/old", member));
     let old = old.transpose()?;
     let start = Instant::now();
     let mut used = run.flags.brokers();
     used.retain(|broker| rows.iter().any(|row| row.broker == *broker));
-    let clusters = concurrency::each(used, |broker| brokers::start(broker, Size::OneBroker));
+    let clusters =
+        concurrency::each(used, |broker| brokers::start(Place::usual(broker), Size::OneBroker));
     let clusters = clusters.into_iter().collect::<Ended<_>>()?;
     let table = Table { clusters, launchers: [&new].into_iter().chain(&old).collect() };
 
@@ -96,7 +97,8 @@ impl Table<'_> {
         let brokers = clusters.find(|it| it.kind() == row.broker).expect("it was started");
         let verdicts = match row.is_timed() {
             true => self.time(&row.scenario, &**brokers),
-            false => row.scenario.run(&**brokers, &self.launchers),
+            false => Stream::create(&**brokers, row.scenario.traffic)
+                .and_then(|stream| row.scenario.compare(&**brokers, &stream, &self.launchers)),
         };
         let verdicts = verdicts.unwrap_or_else(|failure| vec![Err(failure)]);
         let describe = |verdict: &Ended<Verdict>| match verdict {
@@ -110,8 +112,8 @@ impl Table<'_> {
 
     /// Lets the releases take turns on one backlog, and returns the fastest run of each.
     fn time(&self, scenario: &Scenario, brokers: &dyn Brokers) -> Ended<Vec<Ended<Verdict>>> {
-        let stream = scenario.fill(brokers)?;
-        let run = |launcher| scenario.run_on(brokers, &stream, &[launcher])?.remove(0);
+        let stream = Stream::create(brokers, scenario.traffic)?;
+        let run = |launcher| scenario.compare(brokers, &stream, &[launcher])?.remove(0);
         let mut best: Vec<_> = self.launchers.iter().copied().map(run).collect();
         for _ in 1..ROUNDS {
             for (best, launcher) in best.iter_mut().zip(&self.launchers) {
@@ -129,7 +131,7 @@ impl Table<'_> {
 
 impl Row {
     fn is_timed(&self) -> bool {
-        self.scenario.program.defers_reports
+        self.scenario.programs[0].defers_reports
     }
 }
 

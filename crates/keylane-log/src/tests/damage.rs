@@ -94,7 +94,8 @@ fn content(log: &Log) -> Content {
 fn compare(disk: &Memory, whole: &Content, what: &str) -> Result<usize, Error> {
     let log = open_on(disk, BOOT, &options(RARELY))?;
     let damages = log.check().unwrap();
-    let given_up = log.topics().iter().map(|t| log.skip_damage(&t.name).unwrap().len()).sum();
+    let given_up: usize =
+        log.topics().iter().map(|t| log.skip_damage(&t.name).unwrap().len()).sum();
     assert_eq!(damages.len(), given_up, "{what}");
     assert!(log.check().unwrap().is_empty(), "{what}: still damaged");
     let found = content(&log);
@@ -173,7 +174,7 @@ fn a_log_that_is_refused_opens_without_what_is_damaged() {
         bytes[middle..middle + 4096].fill(0);
     });
     let error = open_on(&disk, BOOT, &options(RARELY)).unwrap_err();
-    assert!(error.is_damaged() && error.to_string().contains("Options::repair"), "{error}");
+    assert!(error.is_damaged() && error.to_string().contains("keylane log repair"), "{error}");
     let log = open_on(&disk, BOOT, &options(RARELY).repair(true)).unwrap();
     TOPICS.iter().for_each(|(topic, _)| drop(log.skip_damage(topic).unwrap()));
     let (lost, mut left) = (&log.recovery().unwrap().lost, whole.records);

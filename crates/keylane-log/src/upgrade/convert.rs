@@ -44,8 +44,8 @@ pub(super) fn run(old: &OldLog, import: &mut Import<'_>, repair: bool) -> Result
     report.totals = Some(totals);
     if !repair && (lacks_records || !report.findings.is_empty()) {
         return Err(Error::damaged(format!(
-            "the format 1 log is damaged; `Options::repair` or `log upgrade --repair` migrates \
-             what is intact:\n{report}"
+            "the format 1 log is damaged; `keylane log upgrade --repair`, or the option `repair`, \
+             migrates what is intact:\n{report}"
         )));
     }
     Ok(report)

@@ -5,7 +5,7 @@ use keylane_source::advice::Symptom;
 pub(super) fn advice(symptom: Symptom) -> Option<&'static str> {
     match symptom {
         Symptom::NoKeys => Some(
-            "correct this topic's Config::key or topic_key; the default, KeyFrom::ShardingKey, \
+            "correct this topic's setting `key` or `topic_key`; the default, the sharding key, \
              keeps each queue's order",
         ),
         Symptom::RefusedLock => Some(

@@ -85,11 +85,8 @@ impl Member {
 
     /// Unregisters from every broker, and returns a description of each failure.
     fn leave(&mut self, deadline: Instant) -> Vec<String> {
-        let brokers: Vec<String> = self.group.brokers().map(str::to_owned).collect();
-        for address in &brokers {
-            self.send_unregister(address);
-        }
-        let (mut waiting, mut failures) = (brokers.len(), Vec::new());
+        let mut waiting = self.leave_group();
+        let mut failures = Vec::new();
         while waiting > 0 {
             match self.inbox.recv_deadline(deadline) {
                 Ok(Incoming::Unregistered { answer }) => {

@@ -36,11 +36,7 @@ impl Member {
             Incoming::MembersPolled { address, members } => {
                 self.group.members_polled(&address, members.as_deref(), now);
             }
-            Incoming::Roster { broker, members } => {
-                if let Some(problem) = self.rosters.record(broker, members, now) {
-                    log::warn!("{problem}");
-                }
-            }
+            Incoming::Roster { broker, members } => self.rosters.record(broker, members, now),
             Incoming::End { queue, answer } => self.handle_end(queue, answer, now),
             Incoming::Members { topic, address, answer } => {
                 self.handle_members(&topic, &address, answer, now);
@@ -75,6 +71,9 @@ impl Member {
             }
             Incoming::Checked { queue, generation, asked, answer } => {
                 self.handle_check(queue, generation, asked, answer, now);
+            }
+            Incoming::Verified { queue, witness, answer } => {
+                self.handle_verification(queue, witness, answer, now);
             }
             Incoming::CheckLookup(lookup) => self.continue_check(lookup, now),
             Incoming::Committed { commit, answer } => self.handle_commit(commit, answer, now),

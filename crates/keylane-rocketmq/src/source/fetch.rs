@@ -12,7 +12,8 @@
 //! | [`connection`] | chooses the connection of a pull |
 //! | [`decode`] | decodes a response, on the thread that read it |
 //! | [`reset_checks`] | detects an offset reset on an idle or paused queue |
-//! | [`witness`] | detects that a queue has reused its offsets |
+//! | [`sentinels`] | chooses the idle queues that check often |
+//! | [`witness`], [`verification`] | detect that a queue has reused its offsets |
 //! | [`stalls`] | detects a lagging queue that delivers nothing |
 //! | [`first_offsets`], [`end_offsets`] | keep the bounds of each queue current |
 
@@ -20,7 +21,7 @@ use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use keylane_source::{FetchLimits, Position, QueueId, SourceEvent};
+use keylane_source::{FetchLimits, Position, ProblemReporter, QueueId, SourceEvent};
 
 use super::Member;
 use super::group::subscriptions::Subscriptions;
@@ -32,6 +33,7 @@ use crate::{Config, Error};
 use budget::{Budget, Line, Permit, Transfer};
 use decode::{Decoder, Pulled};
 use first_offsets::FirstOffsets;
+use sentinels::Sentinels;
 use stalls::{Lagging, Stalls};
 use window::WindowPull;
 use witness::Witnesses;
@@ -41,11 +43,12 @@ mod connection;
 pub(crate) mod decode;
 mod end_offsets;
 mod first_offsets;
-mod losses;
 mod pull;
 pub(super) mod reader;
 pub(super) mod reset_checks;
+mod sentinels;
 mod stalls;
+mod verification;
 pub(super) mod window;
 pub(crate) mod witness;
 
@@ -64,6 +67,7 @@ pub(super) struct Fetcher {
     call_timeout: Duration,
     /// The number of pulls in flight that hold a permit, across all brokers.
     backlog_pulls: usize,
+    sentinels: Sentinels,
     stalls: Stalls,
     first_offsets: FirstOffsets,
     pub(super) witnesses: Witnesses,
@@ -71,15 +75,21 @@ pub(super) struct Fetcher {
 }
 
 impl Fetcher {
-    pub(super) fn new(config: &Config, subscriptions: &Subscriptions, now: Instant) -> Self {
+    pub(super) fn new(
+        config: &Config,
+        subscriptions: &Subscriptions,
+        problems: &ProblemReporter,
+        now: Instant,
+    ) -> Self {
         Self {
-            decoders: subscriptions.iter().map(|data| decoder(config, data)).collect(),
+            decoders: subscriptions.iter().map(|data| decoder(config, data, problems)).collect(),
             limits: FetchLimits::new(config.pull_messages, config.pull_bytes),
             ready: VecDeque::new(),
             to_pull: Vec::new(),
             budgets: HashMap::new(),
             call_timeout: config.call_timeout,
             backlog_pulls: 0,
+            sentinels: Sentinels::default(),
             stalls: Stalls::default(),
             first_offsets: FirstOffsets::default(),
             witnesses: Witnesses::default(),
@@ -210,9 +220,7 @@ impl Member {
             let line_moved_at = budget.and_then(|budget| budget.line_moved_at(queue.id));
             Some(Lagging { queue: queue.id, delivered: queue.lags_from()?, line_moved_at })
         });
-        if let Some(problem) = self.fetcher.stalls.update(lagging, now) {
-            log::warn!("{problem}");
-        }
+        self.fetcher.stalls.update(lagging, now);
     }
 
     /// Schedules the queue for delivery if it has something to deliver, and otherwise for a pull.
@@ -269,6 +277,7 @@ impl Member {
             }
         }
         self.apply_next(id, next, cause);
+        self.verify_delivered(id, now);
     }
 
     pub(crate) fn handle_window_pull(
@@ -321,12 +330,17 @@ impl Member {
 }
 
 /// Returns a subscription's topic and the decoder for its messages.
-fn decoder(config: &Config, data: &SubscriptionData) -> (String, Arc<Decoder>) {
+fn decoder(
+    config: &Config,
+    data: &SubscriptionData,
+    problems: &ProblemReporter,
+) -> (String, Arc<Decoder>) {
     let decoder = Decoder {
         keys: config.keys.clone(),
         tags: data.tags_set.iter().cloned().map(Into::into).collect(),
         has_sql: data.is_sql(),
         unreadable: config.unreadable,
+        problems: problems.clone(),
     };
     (data.topic.clone(), Arc::new(decoder))
 }

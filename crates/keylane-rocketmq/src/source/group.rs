@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use keylane_source::QueueId;
+use keylane_source::{Hazard, ProblemChange, ProblemReporter, QueueId};
 
 use crate::client::Route;
 use crate::{Allocation, Config, Error};
@@ -75,6 +75,9 @@ pub(crate) struct Group {
     heartbeat_every: Duration,
     rebalance_every: Duration,
     route_every: Duration,
+    /// Whether the member has left. It then only keeps its routes current.
+    has_left: bool,
+    problems: ProblemReporter,
 }
 
 struct Topic {
@@ -114,7 +117,12 @@ impl Topic {
 }
 
 impl Group {
-    pub(crate) fn new(config: &Config, own: String, now: Instant) -> Self {
+    pub(crate) fn new(
+        config: &Config,
+        own: String,
+        problems: ProblemReporter,
+        now: Instant,
+    ) -> Self {
         let topic = |is_retry| Topic {
             is_retry,
             route: None,
@@ -135,13 +143,20 @@ impl Group {
         let retry = config.retries.then(|| (config.retry_topic(), topic(true)));
         Self {
             own,
+            problems,
             allocation: config.allocation,
             topics: subscribed.chain(retry).collect(),
             brokers: BTreeMap::new(),
             heartbeat_every: config.heartbeat_every,
             rebalance_every: config.rebalance_every,
             route_every: config.route_every,
+            has_left: false,
         }
+    }
+
+    /// Ends the heartbeats and the changes of the allocation.
+    pub(crate) fn leave(&mut self) {
+        self.has_left = true;
     }
 
     /// Returns the requests that are due, and marks them as in flight.
@@ -153,6 +168,9 @@ impl Group {
             }
             let check = |broker| Step::CheckRegistration { topic: name.clone(), broker };
             steps.extend(topic.to_check.drain(..).map(check));
+        }
+        if self.has_left {
+            return steps;
         }
         for (address, broker) in &mut self.brokers {
             if broker.due.take(now, self.heartbeat_every) {
@@ -180,6 +198,9 @@ impl Group {
 
     /// Returns the time at which the next timer expires.
     pub(crate) fn next_due(&self) -> Option<Instant> {
+        if self.has_left {
+            return self.topics.values().filter_map(|topic| topic.route_due.next()).min();
+        }
         let topics = self.topics.values().flat_map(|topic| {
             // Ignore the member list's timer while there is no broker to request the list from.
             let can_ask = !topic.joined(&self.brokers).is_empty();
@@ -305,7 +326,9 @@ impl Group {
         if !topic.is_retry {
             topic.to_check = topic.absent.update(topic.route.as_deref(), &route);
             if let Some(warning) = topic.writable.update(name, &route) {
-                log::warn!("{warning}");
+                // The text is the subject, so that each change is listed and logged.
+                let change = ProblemChange::Occurred(warning.clone());
+                self.problems.report(Hazard::KeysMoved, warning, change);
             }
         }
         if !topic.to_check.is_empty() {
@@ -314,9 +337,6 @@ impl Group {
         if topic.route.as_deref() != Some(&route) {
             topic.error = if topic.is_retry || topic.allocated { None } else { masterless(&route) };
             topic.unreadable = writable::unreadable(name, &route);
-            if let Some(problem) = &topic.unreadable {
-                log::warn!("{problem}");
-            }
             topic.route = Some(Arc::new(route));
             topic.members_due.schedule_by(now);
             self.forget_brokers();
@@ -342,9 +362,10 @@ impl Group {
         self.topics.values().find_map(|topic| topic.absent.problem())
     }
 
-    /// Returns a problem for each topic with queues that only producers can use.
-    pub(crate) fn unreadable_queues(&self) -> impl Iterator<Item = &str> {
-        self.topics.values().filter_map(|topic| topic.unreadable.as_deref())
+    /// Returns each topic with queues that only producers can use, and the problem's text.
+    pub(crate) fn unreadable_queues(&self) -> impl Iterator<Item = (&str, &str)> {
+        let topics = self.topics.iter();
+        topics.filter_map(|(name, topic)| Some((name.as_str(), topic.unreadable.as_deref()?)))
     }
 
     /// Records whether a proxy responded to the last heartbeat at this address.
@@ -505,6 +526,9 @@ impl Group {
         answer: Result<Vec<String>, Error>,
         now: Instant,
     ) -> MembersOutcome {
+        if self.has_left {
+            return MembersOutcome::Undecided;
+        }
         // Also update the list that the periodic poll of a proxy compares against. This response
         // may show a change that is undone before the next poll. Without the update, that poll
         // would see no difference, and the allocation would stay wrong.

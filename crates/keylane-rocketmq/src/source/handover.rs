@@ -75,7 +75,6 @@ mod writer;
 pub(super) const METADATA_MAX: usize = 4_096;
 /// The same for a queue's last commits. Its record stays within the 64 KiB that members read.
 pub(super) const FINAL_METADATA_MAX: usize = 48 << 10;
-const WARN_EVERY: Duration = Duration::from_secs(60);
 
 fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> Result<(), SourceError> {
     let spawned = std::thread::Builder::new().name(name.to_owned()).spawn(run);
@@ -159,8 +158,6 @@ pub(super) struct Handover {
     awaited: HashSet<QueueId>,
     /// Consecutive failures of the state topic as a whole.
     outage: Outage,
-    /// When the current [`problem`](Self::problem) was last logged.
-    warned_at: Option<Instant>,
 }
 
 impl Handover {
@@ -196,7 +193,7 @@ impl Handover {
         let context = Context::new(Arc::clone(&shared), holds, witnesses, requests, config, topic);
         let workers = Pool::start(context, config.subscriptions[0].0.clone())?;
         let (polled, deferred, awaited, outage) = Default::default();
-        Ok(Self { shared, workers, polled, deferred, awaited, outage, warned_at: None })
+        Ok(Self { shared, workers, polled, deferred, awaited, outage })
     }
 
     /// Returns whether the metadata of a commit would be stored now.
@@ -204,16 +201,15 @@ impl Handover {
         self.outage.lasting().is_none() && !self.shared.keeper.lock().has_outsider()
     }
 
-    /// Returns the error that currently prevents commits from storing their lists of finished
+    /// Returns the problem that currently prevents commits from storing their lists of finished
     /// messages, if there is one.
-    pub(super) fn problem(&self) -> Option<SourceError> {
+    pub(super) fn problem(&self) -> Option<String> {
         let keeper = self.shared.keeper.lock();
         let cause = self.outage.lasting().or(keeper.problem())?;
-        let text = format!("a stop or rebalance can repeat messages, because {cause}");
-        Some(SourceError::retryable(text))
+        Some(format!("a stop or rebalance can repeat messages, because {cause}"))
     }
 
-    /// Tracks and logs outages of the state topic. Time counts towards an outage only while some
+    /// Tracks outages of the state topic. Time counts towards an outage only while some
     /// broker is reachable. Otherwise a network failure would use up the retries, and the first
     /// commit afterwards would discard its queue's list of finished messages.
     fn watch_outage(&mut self, source: &Member) {
@@ -228,16 +224,6 @@ impl Handover {
             None => std::mem::take(&mut self.outage).lasting().is_some(),
         };
         self.shared.keeper.lock().forget_failures(|it| has_recovered || !source.group.reaches(it));
-        match self.problem() {
-            Some(problem) if self.warned_at.is_none_or(|at| at.elapsed() >= WARN_EVERY) => {
-                log::warn!("{problem}");
-                self.warned_at = Some(Instant::now());
-            }
-            None if self.warned_at.take().is_some() => {
-                log::info!("commit metadata is stored again")
-            }
-            _ => {}
-        }
     }
 
     pub(super) fn poll(

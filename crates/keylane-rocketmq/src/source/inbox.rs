@@ -13,6 +13,7 @@ use super::admin::status::StatusRequest;
 use super::fetch::budget::{Permit, Transfer};
 use super::fetch::decode::Pulled;
 use super::fetch::window::WindowPull;
+use super::fetch::witness::Stamp;
 use super::locks::requests::LockRequest;
 use super::offsets::past_end::PastEnd;
 use super::offsets::probe::Bound;
@@ -121,6 +122,12 @@ pub(crate) enum Incoming {
         queue: QueueId,
         generation: Generation,
         asked: Position,
+        answer: Result<Pulled, Error>,
+    },
+    /// The result of a check that a delivered message has not waited for.
+    Verified {
+        queue: QueueId,
+        witness: Stamp,
         answer: Result<Pulled, Error>,
     },
     CheckLookup(super::fetch::reset_checks::Lookup),

@@ -36,6 +36,7 @@ impl Source for RocketMqSource {
         self.outputs.take_results(events);
         self.queue_keys.observe(&events[before..], self.order.as_deref());
         self.filters.observe(&events[before..], |queue| self.member.fetcher.first_offset(queue));
+        self.report_impairments();
         result
     }
 
@@ -75,6 +76,7 @@ impl Source for RocketMqSource {
     }
 
     fn prepare(&mut self, preparation: &Preparation) {
+        self.problems.connect(&preparation.problems);
         if preparation.start == Some(SeekTo::Latest) {
             self.member.note_ends(preparation.timeout);
         }
@@ -92,13 +94,9 @@ impl Source for RocketMqSource {
     }
 
     fn status(&self) -> SourceStatus {
-        let problem = self.handover.as_deref().and_then(Handover::problem);
-        match (self.member.status(), problem) {
-            (SourceStatus::Working, Some(problem)) => SourceStatus::Degraded(problem),
-            (SourceStatus::Degraded(other), Some(problem)) => {
-                SourceStatus::Degraded(SourceError::retryable(format!("{other}; {problem}")))
-            }
-            (status, _) => status,
+        match self.member.status() {
+            SourceStatus::Working if !self.impairments.is_empty() => SourceStatus::Impaired,
+            status => status,
         }
     }
 
@@ -127,6 +125,7 @@ impl Source for RocketMqSource {
         if let Some(handover) = &mut self.handover {
             handover.release(queue);
         }
+        self.filters.on_removed(queue);
         self.member.release(queue);
     }
 
@@ -173,8 +172,7 @@ impl Source for RocketMqSource {
             info.metadata_max = METADATA_MAX;
             info.final_metadata_max = Some(FINAL_METADATA_MAX);
         }
-        info.metadata_option =
-            self.member.config.state_topic.is_none().then_some("Config::state_topic");
+        info.metadata_option = self.member.config.state_topic.is_none().then_some("state_topic");
         info
     }
 

@@ -14,7 +14,7 @@
 use std::collections::HashMap;
 use std::time::Instant;
 
-use keylane_source::{Position, QueueId, SeekTo};
+use keylane_source::{Commit, Position, QueueId, SeekTo};
 
 use acknowledged::Acknowledged;
 use first_commits::FirstCommits;
@@ -38,6 +38,8 @@ pub(super) struct Offsets {
     seeks: HashMap<QueueId, SeekTo>,
     /// The number of commits in flight for each queue.
     committing: HashMap<QueueId, u32>,
+    /// The commits that wait for their queue's deferred check. They count as in flight.
+    unverified: Vec<Commit>,
     first_commits: FirstCommits,
     acknowledged: Acknowledged,
     /// The targets of resets that raced with a commit in flight. The commit may have undone the

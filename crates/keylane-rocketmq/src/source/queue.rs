@@ -410,10 +410,17 @@ impl Queue {
     pub(crate) fn plan_check(
         &mut self,
         every: Duration,
+        idle_every: Duration,
         now: Instant,
     ) -> (Option<PullPlan>, Option<Instant>) {
         let Phase::Reading(reader) = &mut self.phase else { return (None, None) };
-        reader.plan_check(self.generation, every, self.paused, now)
+        reader.plan_check(self.generation, every, idle_every, self.paused, now)
+    }
+
+    pub(crate) fn request_check(&mut self) {
+        if let Phase::Reading(reader) = &mut self.phase {
+            reader.request_check();
+        }
     }
 
     /// Ends a check that has sent no pull. Returns `None` if the check is stale.
@@ -455,6 +462,15 @@ impl Queue {
         }
     }
 
+    /// Stops reading until the engine seeks. Returns whether the queue was being read.
+    pub(crate) fn stop_reading(&mut self) -> bool {
+        let is_reading = matches!(self.phase, Phase::Reading(_));
+        if is_reading {
+            self.phase = Phase::Waiting { moved_to: None };
+        }
+        is_reading
+    }
+
     /// Handles the result of a non-pipelined pull. `waited` is its response time.
     pub(crate) fn pulled(
         &mut self,
@@ -489,7 +505,7 @@ impl Queue {
                 Next::Stop(self.out_of_range(asked, begin, end))
             }
             Ok(Pulled::Diverged(divergence)) => {
-                self.phase = Phase::Waiting { moved_to: None };
+                self.stop_reading();
                 Next::Diverged(divergence)
             }
             Err(error) if error.code() == Some(response::FLOW_CONTROL) => {

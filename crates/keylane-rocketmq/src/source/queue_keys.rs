@@ -1,12 +1,12 @@
-//! Logs once per topic when the lack of sharding keys limits it to one listener call per queue.
+//! Reports when the lack of sharding keys limits a topic to one listener call per queue.
 //!
-//! This is a warning only if several values of `KEYS` recur, because `KEYS` is then probably a better
+//! This is a problem only if several values of `KEYS` recur, because `KEYS` is then probably a better
 //! key. Otherwise it is logged as information.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use keylane_source::{Fetch, Offset, QueueId, SourceEvent};
+use keylane_source::{Fetch, Hazard, Offset, ProblemChange, ProblemReporter, QueueId, SourceEvent};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::key::{QueueOrder, has_sharding_key};
@@ -25,6 +25,7 @@ pub(super) struct QueueKeyWatch {
     are_keys_used: AtomicBool,
     /// The samples that have not been evaluated, by topic.
     topics: HashMap<String, Sample>,
+    problems: ProblemReporter,
 }
 
 #[derive(Default)]
@@ -42,7 +43,7 @@ struct Sample {
 }
 
 impl QueueKeyWatch {
-    pub(super) fn new(config: &Config) -> Self {
+    pub(super) fn new(config: &Config, problems: ProblemReporter) -> Self {
         let mut topics = HashMap::new();
         for (topic, _) in &config.subscriptions {
             let rule = config.keys.of(topic).clone();
@@ -50,7 +51,7 @@ impl QueueKeyWatch {
                 topics.insert(topic.clone(), Sample { rule, ..Sample::default() });
             }
         }
-        Self { are_keys_used: AtomicBool::new(false), topics }
+        Self { are_keys_used: AtomicBool::new(false), topics, problems }
     }
 
     pub(super) fn mark_keys_used(&self) {
@@ -75,7 +76,7 @@ impl QueueKeyWatch {
         };
         let is_due = |sample: &Sample| sample.is_conclusive() && is_applied(&sample.rule);
         for (topic, sample) in self.topics.extract_if(|_, sample| is_due(sample)) {
-            sample.log(&topic);
+            sample.report(&topic, &self.problems);
         }
     }
 }
@@ -132,22 +133,23 @@ impl Sample {
         self.messages == SAMPLE_MAX || (self.has_entities() && self.is_limited())
     }
 
-    fn log(&self, topic: &str) {
+    fn report(&self, topic: &str, problems: &ProblemReporter) {
         if !self.is_limited() {
             return;
         }
         let limit = "most messages have no sharding key, so each queue runs one call at a time";
         if self.has_entities() {
-            log::warn!(
+            let text = format!(
                 "{topic}: {limit}. Their KEYS repeat. If KEYS identifies the entity whose messages \
                  must stay in order, run this topic's keys in parallel: set \
-                 Config::topic_key({topic:?}, KeyFrom::Keys), or in a service \
-                 rocketmq.topics.{topic}.key = \"keys\""
+                 rocketmq.topics.{topic}.key = \"keys\", or select KEYS in a program's setting \
+                 `topic_key`"
             );
+            problems.report(Hazard::Throughput, topic, ProblemChange::Began(text));
         } else {
             log::info!(
-                "{topic}: {limit}. To run keys in parallel, select the entity's id with \
-                 Config::topic_key or route_by"
+                "{topic}: {limit}. To run keys in parallel, select the entity's id with the \
+                 setting rocketmq.topics.{topic}.key, or with a program's `topic_key` or `route_by`"
             );
         }
     }

@@ -62,17 +62,8 @@ impl QueueErrors {
 impl Member {
     pub(super) fn status(&self) -> SourceStatus {
         let Some(error) = self.worst_error() else {
-            if self.group.is_joining() {
-                return SourceStatus::Joining;
-            }
-            let mismatch = self.mismatch.as_ref().map(ToString::to_string);
-            let of_group = self.rosters.problem().into_iter().chain(mismatch.as_deref());
-            let of_queues = self.fetcher.stall().into_iter().chain(self.group.unreadable_queues());
-            let problems: Vec<&str> = of_group.chain(of_queues).collect();
-            if problems.is_empty() {
-                return SourceStatus::Working;
-            }
-            return SourceStatus::Degraded(SourceError::retryable(problems.join("; ")));
+            let is_joining = self.group.is_joining();
+            return if is_joining { SourceStatus::Joining } else { SourceStatus::Working };
         };
         let mut working = self.group.working_brokers().into_keys();
         if self.group.is_joining() || working.all(|broker| self.queue_errors.has_one_at(broker)) {

@@ -39,7 +39,7 @@ fn missing_keys_are_reported_only_if_a_property_was_chosen() {
         consumer.stop(STOP).unwrap();
         assert_eq!(logs::count(&[&format!("{topic}:")]), expected, "{topic}");
     }
-    assert_eq!(logs::count(&["keys-chosen-absent", "KeyFrom::ShardingKey"]), 1);
+    assert_eq!(logs::count(&["keys-chosen-absent", "the default, the sharding key"]), 1);
 }
 
 #[test]
@@ -73,13 +73,14 @@ fn one_call_per_queue_is_reported_once_if_keys_would_lift_that_limit() {
         until(topic, || consumer.metrics().succeeded == 100);
         assert!(consumer.health().is_well(), "{}", consumer.health());
         consumer.stop(STOP).unwrap();
-        let fix = format!("Config::topic_key({topic:?}, KeyFrom::Keys)");
+        let fix = format!("set rocketmq.topics.{topic}.key = \"keys\"");
         let warnings = logs::count(&["one call at a time", &fix]);
         assert_eq!((warnings, logs::count(&[topic])), (expected, expected), "{topic}");
     }
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn the_locks_of_a_killed_member_get_one_warning_with_the_remedy() {
     logs::capture();
     let (cluster, topic) = (cluster(1), "locked-out");

@@ -94,11 +94,6 @@ impl Apache {
         Self::launch(test, Duration::from_secs(60), "orderMessageEnable=true\n", &brokers)
     }
 
-    /// Starts `broker-a`, and `broker-b` as the process `second`. Both expire locks after `lease`.
-    pub(crate) fn with_two_brokers(test: &str, lease: Duration) -> Self {
-        Self::launch(test, lease, "", &[("broker", ""), ("second", "brokerName=broker-b\n")])
-    }
-
     /// Starts the masters `broker-a` and `broker-b` with additional settings, and a proxy.
     pub(crate) fn proxied(test: &str, settings: &str) -> Self {
         let second = format!("brokerName=broker-b\n{settings}");

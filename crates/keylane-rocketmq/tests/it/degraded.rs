@@ -2,9 +2,13 @@
 
 use std::time::Duration;
 
+use keylane::{Consumer, Event, Outcome, ProblemKind, listen};
+use keylane_rocketmq::RocketMqSource;
 use keylane_source::{Source, SourceEvent};
+use keylane_testkit::wait::until;
 
 use crate::broker::{Cluster, Put, What};
+use crate::engine::STOP;
 use crate::logs;
 use crate::member::{Member, commit, config, on_broker, queue, unsubscribed};
 
@@ -122,4 +126,44 @@ fn a_series_of_failed_heartbeats_is_logged_once() {
     cluster.cut("a");
     member.until_so("it has retried", |_| cluster.count("a", 34) > heartbeats + 3);
     assert_eq!(warnings() - logged, 1);
+}
+
+#[test]
+fn health_lists_each_impairment_once_with_its_own_age() {
+    let cluster = two_brokers();
+    on_broker(&cluster, |a| a.is_write_only = true);
+    let every = Duration::from_millis(100);
+    let source = RocketMqSource::new(config(&cluster).route_every(every).rebalance_every(every));
+    let (sender, recoveries) = std::sync::mpsc::channel();
+    let observer = move |event: &Event| {
+        if let Event::SourceRecovered { lasted, .. } = event {
+            _ = sender.send(*lasted);
+        }
+    };
+    let builder = Consumer::builder(source.unwrap()).observer(observer);
+    let consumer = builder.start(listen::each(|_, _| Ok(Outcome::Done))).unwrap();
+    until("queues are not readable", || {
+        let health = consumer.health();
+        health.ready && health.problems.len() == 1
+    });
+
+    let mut other = Member::join(unsubscribed(&cluster).subscribe("t", "x"));
+    other.until_so("both are listed", |_| consumer.health().problems.len() > 1);
+    let health = consumer.health();
+    let [mismatch, unreadable] = &health.problems[..] else { panic!("{health}") };
+    assert!(mismatch.what.contains("another member subscribes"), "{health}");
+    assert!(unreadable.what.contains("writable but not readable"), "{health}");
+    assert_eq!([mismatch.kind, unreadable.kind], [ProblemKind::Source; 2]);
+    assert!(mismatch.lasting.unwrap() < unreadable.lasting.unwrap(), "{health}");
+    assert!(health.ready);
+
+    on_broker(&cluster, |a| a.is_write_only = false);
+    other.until_so("one has ended", |_| consumer.health().problems.len() == 1);
+    assert_eq!(consumer.health().problems[0].what, mismatch.what);
+    assert_eq!(recoveries.try_iter().count(), 0);
+
+    other.source.close(STOP, &mut Vec::new()).unwrap();
+    recoveries.recv_timeout(STOP).expect("a recovery");
+    until("both have ended", || consumer.health().is_well());
+    consumer.stop(STOP).unwrap();
 }

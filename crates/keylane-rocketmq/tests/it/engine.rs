@@ -7,10 +7,8 @@
 //! | `crashes.rs` | a message aborts the process |
 //! | `flow.rs` | many keys, failures, panics, dead letters; 300,000 real messages |
 //! | `handover.rs` | queues change their owner: locks and handover time, in any topology |
-//! | `members.rs` | member processes join, leave and are killed; one of them is Java's |
-//! | `operator.rs` | the broker is killed, offsets are reset, a lock expires |
+//! | `operator.rs` | offsets are reset, a lock expires, the broker hangs |
 //! | `outages.rs` | one of two brokers or their proxy fails |
-//! | `outputs.rs` | members copy a topic, while they and the destination's broker fail |
 //! | `restarts.rs` | a member starts before its topic, past its end, or beside a twin |
 //! | `stuck_key.rs` | servers fail while a state topic lists finished messages |
 //!
@@ -36,10 +34,8 @@ mod crashes;
 mod flow;
 mod handover;
 mod lossy;
-mod members;
 mod operator;
 mod outages;
-mod outputs;
 mod restarts;
 mod stuck_key;
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use keylane::{Consumer, Outcome, StartFrom, listen};
+use keylane::{Consumer, Outcome, ProblemKind, StartFrom, listen};
 use keylane_rocketmq::{Config, Outgoing, RocketMqSource};
 use keylane_testkit::wait::until;
 
@@ -64,7 +64,7 @@ fn real_broker_delivers_the_tags_that_only_subscribe_tags_accepts() {
 }
 
 #[test]
-fn a_filter_that_never_matches_is_reported_once_with_the_reset_command() {
+fn a_filter_that_never_matches_is_a_problem_and_logged_once_with_the_reset_command() {
     logs::capture();
     // Each case: topic, filter, the start among 3,000 messages, expected warnings.
     for (topic, filter, start, expected) in [
@@ -83,6 +83,11 @@ fn a_filter_that_never_matches_is_reported_once_with_the_reset_command() {
         until(topic, || cluster.committed("a", "g", topic, 0) == Some(3_000));
         cluster.put("a", topic, 0, tagged("paid"));
         until(topic, || cluster.committed("a", "g", topic, 0) == Some(3_001));
+        let kinds = || Vec::from_iter(consumer.health().problems.iter().map(|found| found.kind));
+        assert_eq!(kinds(), [ProblemKind::SkippedMessages].repeat(expected), "{topic}");
+        assert_eq!(consumer.health().is_well(), expected == 0, "{topic}");
+        cluster.put("a", topic, 0, tagged(filter));
+        until("the first match ends the problem", || kinds().is_empty());
         consumer.stop(Duration::from_secs(20)).unwrap();
         let texts = [topic, "has matched none of", "mqadmin resetOffsetByTime", "-g g"];
         assert_eq!(logs::count(&texts), expected, "{topic}");

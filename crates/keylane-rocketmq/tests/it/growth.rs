@@ -15,18 +15,16 @@ const EVERY: Duration = Duration::from_millis(50);
 
 #[test]
 fn each_change_of_the_writable_queues_is_reported_once() {
-    logs::capture();
     let (cluster, topic) = (Cluster::start(&["a", "b"]), "growth-warned");
     cluster.topic("a", topic, 2);
     let config = unsubscribed(&cluster).subscribe(topic, "*").retries(true).route_every(EVERY);
     let mut member = Member::join(config);
     member.assigned(3);
     let mut expect = |change: &str, warnings: usize| {
-        let warned = || logs::count(&[topic, change, "\"Add queues\""]);
-        member.until_so(change, |_| warned() > 0);
+        member.until_so(change, |member| member.occurrences(&[topic, change, "Add queues"]) > 0);
         let routes = cluster.count("", 105);
         member.until_so("the route is refreshed", |_| cluster.count("", 105) > routes + 4);
-        assert_eq!(logs::count(&[topic, "writable queues"]), warnings, "{change}");
+        assert_eq!(member.occurrences(&[topic, "writable queues"]), warnings, "{change}");
     };
     cluster.topic("a", topic, 4);
     expect("from 2 on a to 4 on a.", 1);
@@ -36,7 +34,7 @@ fn each_change_of_the_writable_queues_is_reported_once() {
     expect("from 4 on a, 4 on b to 4 on b.", 3);
     cluster.topic("b", topic, 1);
     expect("from 4 on b to 1 on b.", 4);
-    assert_eq!(logs::count(&["%RETRY%", "writable queues"]), 0);
+    assert_eq!(member.occurrences(&["%RETRY%", "writable queues"]), 0);
 }
 
 fn set_queues(real: &Real, readable: u32, writable: u32) {

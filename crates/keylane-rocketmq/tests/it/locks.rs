@@ -7,6 +7,7 @@ use keylane_source::{LockReply, LockTag, QueueId, SeekTo, Source, SourceEvent};
 use crate::broker::{Cluster, What};
 use crate::member::{self, Member, commit, config, queue};
 
+mod early_release;
 mod strict;
 
 fn two_members() -> (Cluster, [QueueId; 2], Member, Member) {

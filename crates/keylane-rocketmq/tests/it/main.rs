@@ -7,7 +7,6 @@
 mod admin;
 mod advice;
 mod apache;
-mod broker;
 mod client;
 mod conformance;
 mod copies;
@@ -28,6 +27,7 @@ mod logs;
 mod member;
 mod outputs;
 mod outsiders;
+mod planted;
 mod producers;
 mod reading;
 mod real;
@@ -44,3 +44,5 @@ mod trace;
 mod trouble;
 mod twins;
 mod window;
+
+use keylane_harness::mock_rocketmq as broker;

@@ -1,12 +1,14 @@
 //! A member of a group, driven as the engine drives it.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
 use keylane_rocketmq::{Config, RocketMqSource};
 use keylane_source::{
-    Commit, CommitTag, Committed, Fetch, FetchLimits, LockReply, Position, QueueId, ResetCause,
-    SeekTo, Source, SourceError, SourceEvent, SourceStatus, Watermark,
+    Commit, CommitTag, Committed, Fetch, FetchLimits, Hazard, LockReply, Position, Preparation,
+    ProblemChange, ProblemReporter, QueueId, ResetCause, SeekTo, Source, SourceError, SourceEvent,
+    SourceProblem, SourceStatus, Watermark,
 };
 
 use crate::broker::{Broker, Cluster};
@@ -20,6 +22,10 @@ pub(crate) struct Member {
     pub(crate) events: VecDeque<SourceEvent>,
     pub(crate) errors: Vec<SourceError>,
     pub(crate) limits: FetchLimits,
+    reports: Receiver<SourceProblem>,
+    occurrences: Vec<String>,
+    /// The text of each impairment that has not ended, by its subject.
+    impairments: BTreeMap<String, String>,
 }
 
 /// Returns a configuration whose timers never fire during a test, so that only events cause
@@ -66,8 +72,16 @@ pub(crate) fn commit(queue: QueueId, watermark: u64, tag: u64) -> Commit {
 
 impl Member {
     pub(crate) fn join(config: Config) -> Self {
+        let mut source = RocketMqSource::new(config).unwrap();
+        let (sender, reports) = channel();
+        let mut preparation = Preparation::default();
+        preparation.problems = ProblemReporter::new(move |problem| drop(sender.send(problem)));
+        source.prepare(&preparation);
         Self {
-            source: RocketMqSource::new(config).unwrap(),
+            source,
+            reports,
+            occurrences: Vec::new(),
+            impairments: BTreeMap::new(),
             events: VecDeque::new(),
             errors: Vec::new(),
             limits: FetchLimits::new(100, 1 << 20),
@@ -87,6 +101,27 @@ impl Member {
         member
     }
 
+    /// Counts the reported occurrences whose text contains all of these texts.
+    pub(crate) fn occurrences(&mut self, texts: &[&str]) -> usize {
+        self.receive_reports();
+        self.occurrences.iter().filter(|line| texts.iter().all(|text| line.contains(text))).count()
+    }
+
+    fn receive_reports(&mut self) {
+        for SourceProblem { hazard, subject, change, .. } in self.reports.try_iter() {
+            match (hazard, change) {
+                (_, ProblemChange::Occurred(text)) => self.occurrences.push(text),
+                (Hazard::Impairment, ProblemChange::Began(text)) => {
+                    self.impairments.insert(subject, text);
+                }
+                (Hazard::Impairment, ProblemChange::Ended) => {
+                    self.impairments.remove(&subject).expect("an impairment that has begun");
+                }
+                _ => {}
+            }
+        }
+    }
+
     /// Polls once, with a short timeout.
     pub(crate) fn poll(&mut self) {
         self.poll_for(Duration::from_millis(20));
@@ -99,6 +134,7 @@ impl Member {
             Err(error) => self.errors.push(error),
         }
         self.events.extend(events);
+        self.receive_reports();
     }
 
     /// Polls until `take` accepts an event, and removes that event. The other events stay in order.
@@ -140,6 +176,10 @@ impl Member {
             SourceStatus::Joining => "joining".to_owned(),
             SourceStatus::Trouble(error) => error.to_string(),
             SourceStatus::Degraded(error) => format!("degraded: {error}"),
+            SourceStatus::Impaired => {
+                let texts: Vec<_> = self.impairments.values().map(String::as_str).collect();
+                format!("degraded: {}", texts.join("; "))
+            }
             other => format!("{other:?}"),
         }
     }

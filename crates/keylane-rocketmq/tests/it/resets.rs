@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use keylane::{Consumer, OutOfRange, Outcome, listen};
 use keylane_rocketmq::RocketMqSource;
-use keylane_source::{Message, ResetCause, SeekTo, Source};
+use keylane_source::{Message, ResetCause, SeekTo, Source, SourceEvent};
 use serde_json::json;
 
 use crate::broker::{Cluster, Put, What};
@@ -52,6 +52,41 @@ fn a_reset_that_a_superseded_pull_receives_is_followed() {
     member.source.seek(queue("a", 0), SeekTo::Position(at(1)));
     reset_under_traffic(&cluster, 3);
     assert!(matches!(member.reset(), ResetCause::Moved { to, .. } if to == at(3)));
+}
+
+/// Returns a member whose long polls wait at the end of 50 queues.
+fn idle(check_every: Duration) -> (Cluster, Member) {
+    let cluster = cluster(50);
+    let config = config(&cluster).hold(Duration::from_secs(60)).check_every(check_every);
+    let mut member = Member::reading(config, &Vec::from_iter((0..50).map(|n| queue("a", n))));
+    member.until_so("they wait", |_| (0..50).all(|index| cluster.holds_pull("a", index)));
+    (cluster, member)
+}
+
+#[test]
+fn one_idle_queue_checks_for_all_and_its_reset_has_the_others_checked() {
+    // The other queues' own checks come after a minute, which is later than a wait may last.
+    let (cluster, mut member) = idle(Duration::from_secs(6));
+    let pulls = cluster.count("a", 11);
+    member.until_so("a check", |_| cluster.count("a", 11) > pulls);
+    member.poll_for(Duration::from_millis(500));
+    assert_eq!(cluster.count("a", 11), pulls + 1);
+    on_broker(&cluster, |a| a.resets.extend((0..50).map(|n| (("g".into(), "t".into(), n), 0))));
+    // One wait for all: each reset also makes another queue check in the reset one's place.
+    let is_reset = |event: &&SourceEvent| matches!(event, SourceEvent::Reset { .. });
+    member.until_so("all are reset", |member| member.events.iter().filter(is_reset).count() == 50);
+    for _ in 0..50 {
+        assert!(matches!(member.reset(), ResetCause::Moved { to, .. } if to == at(0)));
+    }
+}
+
+#[test]
+fn a_reset_of_any_single_idle_queue_is_followed() {
+    let (cluster, mut member) = idle(Duration::from_millis(50));
+    for index in [0, 17, 49] {
+        on_broker(&cluster, |a| a.resets.insert(("g".into(), "t".into(), index), 0));
+        assert!(matches!(member.reset(), ResetCause::Moved { to, .. } if to == at(0)));
+    }
 }
 
 #[test]

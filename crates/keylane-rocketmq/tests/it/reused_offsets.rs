@@ -13,7 +13,7 @@ use crate::apache::Apache;
 use crate::broker::frame::Frame;
 use crate::broker::{Cluster, Put, What};
 use crate::engine::{STOP, until};
-use crate::member::{Member, at, cluster, config, on_broker, queue, unsubscribed};
+use crate::member::{Member, at, cluster, commit, config, on_broker, queue, unsubscribed};
 use crate::real::{Real, create_topic, is_deep, real, real_at};
 
 const PULL: i32 = 11;
@@ -236,6 +236,8 @@ fn an_intact_queue_repeats_nothing() {
         std::thread::sleep(SILENCE);
         append(3_000);
         assert!(cluster.count("a", PULL) <= pulls + 2, "no message is downloaded twice");
+        member.source.commit(commit(queue("a", 0), 22, 1));
+        member.commit_result().1.unwrap();
         assert_eq!(
             cluster.count("a", EARLIEST_TIME) > 0,
             expired == 0,
@@ -243,6 +245,35 @@ fn an_intact_queue_repeats_nothing() {
         );
         member.none("reset", |event| matches!(event, SourceEvent::Reset { .. }));
     }
+}
+
+#[test]
+fn a_live_message_is_delivered_before_its_queue_is_checked() {
+    let cluster = filled();
+    let mut member = waiting(&cluster, config(&cluster), 0);
+    cluster.fault("a", EARLIEST_TIME, 1, What::Ignore);
+    std::thread::sleep(SILENCE);
+    cluster.put("a", "t", 0, Put { stored_ms: 3_000, ..Put::new("live") });
+    assert_eq!(member.read(1)[&queue("a", 0)], ["live"]);
+    member.source.commit(commit(queue("a", 0), 21, 1));
+    member.until_so("the check has begun", |_| cluster.count("a", EARLIEST_TIME) == 1);
+    member.none("commit result", |event| matches!(event, SourceEvent::CommitResult { .. }));
+    assert_ne!(cluster.committed("a", "g", "t", 0), Some(21));
+}
+
+#[test]
+fn a_recreation_behind_a_delivered_message_is_detected_before_its_commit() {
+    let cluster = filled();
+    let mut member = waiting(&cluster, config(&cluster), 0);
+    cluster.fault("a", EARLIEST_TIME, 1, What::Slow(SILENCE));
+    std::thread::sleep(SILENCE);
+    rewrite(&cluster, 0, 2_000..2_021, "paid");
+    assert_eq!(member.read(1)[&queue("a", 0)], ["2020"]);
+    member.source.commit(commit(queue("a", 0), 21, 1));
+    cluster.put("a", "t", 0, Put { stored_ms: 2_021, ..Put::new("2021") });
+    assert_recreated(reset_before_messages(&mut member));
+    assert!(member.commit_result().1.is_err());
+    assert_ne!(cluster.committed("a", "g", "t", 0), Some(21));
 }
 
 /// A consumer of a real broker's queue, and the numbers that it has handled.
@@ -270,6 +301,18 @@ impl<'a> Run<'a> {
     /// Asserts that exactly these messages are handled next.
     #[track_caller]
     fn handles(&self, numbers: Range<u32>) {
+        self.expect(numbers, false);
+    }
+
+    /// Like [`handles`](Self::handles), for a recreated topic. If a long poll returns exactly one of
+    /// its messages, that one is also delivered before the replay.
+    #[track_caller]
+    fn replays(&self, numbers: Range<u32>) {
+        self.expect(numbers, true);
+    }
+
+    #[track_caller]
+    fn expect(&self, numbers: Range<u32>, may_start_early: bool) {
         until("the last message is handled", || match self.handled.lock().unwrap().last() {
             Some(last) if last + 1 == numbers.end => Ok(()),
             other => Err(format!("{other:?}")),
@@ -281,7 +324,11 @@ impl<'a> Run<'a> {
                 other => Err(format!("{other:?}")),
             }
         });
-        assert_eq!(std::mem::take(&mut *self.handled.lock().unwrap()), Vec::from_iter(numbers));
+        let mut handled = std::mem::take(&mut *self.handled.lock().unwrap());
+        if may_start_early && handled.len() == numbers.len() + 1 && numbers.contains(&handled[0]) {
+            handled.remove(0);
+        }
+        assert_eq!(handled, Vec::from_iter(numbers));
     }
 }
 
@@ -310,7 +357,7 @@ fn real_broker_recreates_a_topic_without_refusing_a_pull() {
     std::thread::sleep(SILENCE);
     recreate(&real, Duration::ZERO);
     send(&real, 100..130);
-    run.handles(100..130);
+    run.replays(100..130);
     run.consumer.stop(STOP).unwrap();
 }
 
@@ -320,7 +367,7 @@ fn recreate_with_defaults(real: &Real, gap: Duration) {
     run.handles(0..20);
     recreate(real, gap);
     send(real, 100..130);
-    run.handles(100..130);
+    run.replays(100..130);
     run.consumer.stop(STOP).unwrap();
 }
 

@@ -209,6 +209,7 @@ fn a_topic_that_cannot_be_created_or_has_another_use_is_reported() {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn members_consume_while_the_topic_is_down_and_use_it_again() {
     let (cluster, group, config) = local();
     cluster.topic("b", "state", 1);
@@ -231,10 +232,7 @@ fn the_engine_learns_when_nothing_is_stored() {
     let mut member = Member::join(config.clone().state_topic("state"));
     assert_eq!(member.source.info().metadata_option, None);
     let plain = RocketMqSource::new(config.clone()).unwrap();
-    assert_eq!(
-        (plain.info().metadata_max, plain.info().metadata_option),
-        (0, Some("Config::state_topic"))
-    );
+    assert_eq!((plain.info().metadata_max, plain.info().metadata_option), (0, Some("state_topic")));
     let mut until_room = |room| {
         until_so("the room changes", || {
             let limits = FetchLimits::new(1, 1);

@@ -8,7 +8,6 @@ use keylane_source::QueueId;
 use crate::apache::Apache;
 use crate::broker::{Cluster, What};
 use crate::engine::until;
-use crate::logs;
 use crate::member::{Member, cluster, config, on_broker, unsubscribed};
 use crate::real::{configure_topic, create_topic, is_deep, real};
 
@@ -85,7 +84,6 @@ fn assert_keys_stay(name_server: &str, second: &str, stop_second: impl FnOnce())
 
 #[test]
 fn the_keys_of_an_ordered_topic_stay_while_a_broker_is_down() {
-    logs::capture();
     let cluster = Cluster::start(&["a", "b"]);
     let client = Client::new([&cluster.name_server]).unwrap();
     for topic in ["ordered", "ordinary"] {
@@ -103,7 +101,7 @@ fn the_keys_of_an_ordered_topic_stay_while_a_broker_is_down() {
     let queue = client.route("ordered").unwrap().queue_for("a");
     assert_eq!(queue, Some(QueueId::on_broker("ordered", "b", 1)));
     member.revoking();
-    assert_eq!(logs::count(&["topic ordered", "writable queues"]), 0);
+    assert_eq!(member.occurrences(&["topic ordered", "writable queues"]), 0);
 }
 
 #[test]

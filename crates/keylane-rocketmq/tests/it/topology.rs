@@ -243,6 +243,7 @@ fn until_end(member: &mut Member, id: QueueId, wanted: u64) {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn the_end_of_a_paused_queue_follows_what_is_produced() {
     // The first interval makes reset checks report the end; the second leaves that to polling.
     for (topology, check_every) in [(Topology::Direct, BRIEF), (Topology::Proxied, BRIEF * 6_000)] {

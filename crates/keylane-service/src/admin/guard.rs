@@ -63,12 +63,17 @@ impl Access {
         // Without a token, a change needs a known peer address. The `Host` header is no substitute,
         // because any client can send `Host: localhost`.
         if peer.is_none() && self.token.is_none() {
-            return Err("the client's address is unknown; to allow changes, set Admin::token or \
-                serve the router with into_make_service_with_connect_info::<SocketAddr>()");
+            return Err(
+                "the client's address is unknown; to allow changes, set admin.token, or have \
+                the program that serves this API supply a token or its clients' addresses",
+            );
         }
         // Every request through a reverse proxy on this machine has a loopback address.
         if self.token.is_none() && !(self.hosts.is_empty() && self.origins.is_empty()) {
-            return Err("with further hosts or origins, changes need a token; set Admin::token");
+            return Err(
+                "with further hosts or origins, changes need a token; set admin.token, or \
+                have the program that serves this API supply one",
+            );
         }
         let is_ours = |origin: &str| {
             origin.split_once("://").is_some_and(|(_, origin)| origin.eq_ignore_ascii_case(host))

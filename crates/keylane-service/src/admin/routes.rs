@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use super::client::Client;
 use crate::control::overview::{self, GroupSearch};
-use crate::control::{Node, Target, calls, execute, problems, status};
+use crate::control::{Node, Target, bound, calls, execute, problems, status};
 use crate::protocol::{Command, Refusal, Reply, Search};
 use crate::state::record::Request;
 
@@ -34,6 +34,7 @@ pub(super) fn router(has_group: bool) -> Router<Arc<Node>> {
     let mut router = Router::new()
         .route("/status", cached_view("status", status::snapshot))
         .route("/rules", view(status::rules))
+        .route("/rules/until-now", get(until_now))
         .route("/health", view(|node| problems::health(node).0))
         .route("/metrics", view(|node| node.consumer.metrics()))
         .route("/blocked", get(blocked));
@@ -69,6 +70,10 @@ fn cached_view<T: Serialize + 'static>(
             json(node, query?.cached.then(|| key.to_owned()), || Ok(make(node)))
         })
     })
+}
+
+async fn until_now(State(node): Handle) -> Responded {
+    blocking(node, |node| json(node, None, || bound::until_now(node))).await
 }
 
 async fn blocked(State(node): Handle, client: Client, query: Parameters<Search>) -> Responded {

@@ -5,7 +5,8 @@ use std::borrow::Cow;
 use keylane::Message;
 use keylane::source::origin;
 
-use crate::field::{Field, Routing};
+use crate::field::Field;
+use crate::routing::Routing;
 
 pub(super) fn id(message: &Message, routing: &Routing) -> String {
     let id = routing.origin.as_ref().and_then(|field| carried(message, field, routing));

@@ -17,9 +17,11 @@ use parking_lot::Mutex;
 
 use super::reader::Reader;
 use super::rehearsal::Rehearsal;
-use super::{Finding, Verify, start, threads};
+use super::{start, threads};
+use crate::finding::Finding;
+use crate::intake::Verify;
 use crate::keys::Watches;
-use crate::launch::EnginePlan;
+use crate::plan::EnginePlan;
 use crate::route::RoutePlans;
 use crate::source::{Broker, Subscription};
 use crate::state::plan::StatePlan;
@@ -45,7 +47,7 @@ pub(super) struct Inspection {
     watches: Arc<Watches>,
     verify: Verify,
     /// The predicate of `newest_per_key`, or `None` if that setting is off.
-    is_state: Option<Arc<crate::launch::States>>,
+    is_state: Option<Arc<crate::plan::States>>,
     rehearsal: Option<Arc<dyn Rehearsal>>,
     /// Whether the forwarder would post payloads undecoded only because `payload_format` is not
     /// set.

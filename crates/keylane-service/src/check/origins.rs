@@ -6,9 +6,10 @@ use std::collections::HashMap;
 use keylane::{DeadLetter, Message};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::Finding;
 use crate::call::origin::carried;
-use crate::field::{Field, Routing};
+use crate::field::Field;
+use crate::finding::Finding;
+use crate::routing::Routing;
 
 const KIND: &str = "origin_id";
 /// The event id headers of a forwarder's replies, Debezium's outbox router and RocketMQ's

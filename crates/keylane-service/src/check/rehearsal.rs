@@ -1,12 +1,10 @@
 //! Hooks through which the `keylane` command extends the check. This is not public API.
 
-use std::sync::Arc;
-
-pub use super::report::Finding;
 pub use super::sampler::Sampler;
 pub use super::threads::await_clients;
+use crate::Call;
+pub use crate::finding::Finding;
 pub use crate::keys::replay_advice;
-use crate::{Call, Check, Launch};
 
 /// What a handler would do with a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,17 +29,6 @@ pub trait Rehearsal: Send + Sync {
     fn output_bytes_max(&self) -> Option<usize> {
         None
     }
-}
-
-/// Like [`Launch::check`], with a dry run of the handler. `more` is called after the sample was
-/// read, and returns additional findings.
-pub fn check(
-    launch: Launch,
-    rehearsal: Arc<dyn Rehearsal>,
-    more: impl FnOnce() -> Vec<Finding>,
-) -> Check {
-    let Launch { parts, concurrency, verify, .. } = launch;
-    super::run_with(parts, concurrency, verify, Some(rehearsal)).and(more())
 }
 
 /// Takes the setting `check`. Returns `None` if it is off, and otherwise whether JSON output is

@@ -11,7 +11,8 @@ use serde_json::json;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::origins::Origins;
-use super::{Finding, Verify};
+use crate::finding::Finding;
+use crate::intake::Verify;
 use crate::keys::{
     Absences, Doubts, FIX_FOR_ORIGIN, Keys, REPEAT_SAMPLE_MIN, Spread, hardly_repeat,
 };

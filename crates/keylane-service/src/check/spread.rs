@@ -13,7 +13,7 @@ use super::reader::{self, Ranges, Reader};
 use crate::Error;
 use crate::field::Field;
 use crate::keys::{Spread, Watches};
-use crate::launch::EnginePlan;
+use crate::plan::EnginePlan;
 use crate::source::{Broker, Subscription};
 
 /// The longest delay of a start. It allows for a TLS handshake, a login and a few fetches.

@@ -11,9 +11,10 @@ use keylane::{QueueId, StartFrom};
 use serde_json::json;
 
 use super::reader::{Ranges, Reader};
-use super::{Finding, threads};
+use super::threads;
 use crate::Error;
-use crate::launch::EnginePlan;
+use crate::finding::Finding;
+use crate::plan::EnginePlan;
 use crate::source::Broker;
 
 /// The maximum number of partitions that a finding's text names. Its JSON facts list all of them.

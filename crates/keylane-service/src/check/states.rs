@@ -8,7 +8,7 @@ use keylane::source::states::{is_republished, lookup_keys};
 use keylane::{Message, QueueId};
 use serde_json::json;
 
-use super::Finding;
+use crate::finding::Finding;
 use crate::keys::Keys;
 
 #[derive(Default)]

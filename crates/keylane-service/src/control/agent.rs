@@ -35,7 +35,6 @@ struct Agent {
     /// What the latest status report described: the generation of the applied rules and limits, and
     /// each partition with whether it is paused.
     reported: (u64, Vec<(QueueId, bool)>),
-    had_problem: bool,
 }
 
 pub(super) fn start(node: &Arc<Node>) -> std::io::Result<()> {
@@ -43,12 +42,11 @@ pub(super) fn start(node: &Arc<Node>) -> std::io::Result<()> {
         (Arc::downgrade(node), Arc::clone(group::of(node).link()), Instant::now());
     let mut agent = Agent {
         started_at: now,
-        meter: Meter::new(now),
+        meter: Meter::new(&node.member.call_limits, now),
         round_at: now,
         pulse_at: now,
         report_at: now,
         reported: Default::default(),
-        had_problem: false,
     };
     spawn("keylane-group", move || {
         while let Some(node) = weak.upgrade() {
@@ -117,7 +115,6 @@ impl Agent {
             self.pulse_at = now + cadence.pulse_interval();
             self.meter.finish_round(node, group, &metrics, now..self.pulse_at)
         });
-        self.log_outage(group);
         if !link.is_loaded() {
             return;
         }
@@ -131,15 +128,6 @@ impl Agent {
         if link.is_current() {
             let snapshot = link.view().due_snapshot(link.id(), now_ms());
             snapshot.into_iter().for_each(|snapshot| link.send(&Record::Snapshot(snapshot)));
-        }
-    }
-
-    fn log_outage(&mut self, group: &Group) {
-        let problem = group.link().problem();
-        match (std::mem::replace(&mut self.had_problem, problem.is_some()), problem) {
-            (false, Some(error)) => log::error!("keeping the last known rules and limits: {error}"),
-            (true, None) => log::info!("the state topic is available again"),
-            _ => {}
         }
     }
 }

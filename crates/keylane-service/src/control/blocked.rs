@@ -2,11 +2,13 @@
 
 use std::collections::HashMap;
 
-use keylane::Offset;
-use keylane::status::{ShownKey, TenantState, TenantStatus};
+use keylane::status::{HoldingState, ShownKey, TenantState, TenantStatus};
+use keylane::{Offset, QueueId};
 
+use super::waits::Waits;
 use super::{Node, assigned, text};
 use crate::protocol::{BlockedKey, Cause, Refusal, Search, from_hex, to_hex};
+use crate::state::{millis, now_ms};
 
 const HEX_KEY_MAX: usize = 4 << 10;
 const CAUSES_MAX: usize = 20;
@@ -32,10 +34,17 @@ impl<'a> Stopped<'a> {
     }
 
     fn cause_id(&self, key: &keylane::BlockedKey) -> String {
-        let cause = key.cause().unwrap_or_else(|| key.state.to_string());
+        let cause = key.cause().or_else(|| throttle(key));
+        let cause = cause.unwrap_or_else(|| key.state.to_string());
         let seed = u64::from(self.state(key).is_some());
         format!("{:08x}", xxhash_rust::xxh3::xxh3_64_with_seed(cause.as_bytes(), seed) >> 32)
     }
+}
+
+/// Returns what a key waits for, if it is throttled without an error.
+fn throttle(key: &keylane::BlockedKey) -> Option<String> {
+    let is_throttled = key.state == HoldingState::Throttled && key.error.is_none();
+    if is_throttled { text(key.waits_for) } else { None }
 }
 
 pub(super) fn list(node: &Node, search: &Search) -> Result<Vec<BlockedKey>, Refusal> {
@@ -50,36 +59,59 @@ pub(super) fn list(node: &Node, search: &Search) -> Result<Vec<BlockedKey>, Refu
     let waiting =
         search.blocks_hex.as_deref().map(from_hex).transpose().map_err(Refusal::invalid)?;
     let limit = search.page_size();
-    let keys =
-        node.consumer.blocked_keys(after, if search.is_filtered() { usize::MAX } else { limit });
+    let keys = match &waiting {
+        // A search must not reveal whether a hidden key exists.
+        Some(_) if node.consumer.hides_keys() => Vec::new(),
+        Some(key) => {
+            let mut first =
+                node.consumer.first_messages(&|queue, own| blocks(node, queue, own, key));
+            first.retain(|message| Some((message.queue, message.offset)) > after);
+            first
+        }
+        None if search.is_filtered() => node.consumer.blocked_keys(after, usize::MAX),
+        None => node.consumer.blocked_keys(after, limit),
+    };
     let tenants = node.consumer.tenants(usize::MAX);
     let stopped = Stopped::among(&tenants);
-    let describe = |it: &keylane::BlockedKey| BlockedKey {
-        key: text(&it.key),
-        key_hex: hex(&it.key),
-        queue: it.queue.to_string(),
-        offset: it.offset.get(),
-        state: text(it.state).unwrap_or_default(),
-        waiting: it.waiting,
-        age: it.age.as_secs_f64(),
-        attempts: it.attempts,
-        error: it.error.clone(),
-        tenant: text(&it.tenant),
-        tenant_hex: it.tenant.as_ref().and_then(hex),
-        cause: Some(stopped.cause_id(it)),
-        ..BlockedKey::default()
+    let waits = Waits::new(&node.consumer, &tenants);
+    let now_ms = now_ms();
+    let describe = |key: &keylane::BlockedKey| {
+        let (waits_for, wait_left) = waits.of(key);
+        BlockedKey {
+            key: text(&key.key),
+            key_hex: hex(&key.key),
+            queue: key.queue.to_string(),
+            offset: key.offset.get(),
+            state: text(key.state).unwrap_or_default(),
+            waiting: key.waiting,
+            age: key.age.as_secs_f64(),
+            attempts: key.attempts,
+            error: key.error.clone(),
+            tenant: text(&key.tenant),
+            tenant_hex: key.tenant.as_ref().and_then(hex),
+            waits_for,
+            wait_ends_ms: wait_left.map(|left| now_ms.saturating_add(millis(left))),
+            timestamp_ms: key.timestamp_ms,
+            cause: Some(stopped.cause_id(key)),
+            ..BlockedKey::default()
+        }
     };
     let named = keys.iter().filter(|it| search.selects_key(it.key.bytes(), || text(&it.key)));
-    let named = named.filter(|it| waiting.as_ref().is_none_or(|key| blocks(node, it, key)));
     Ok(named.map(describe).filter(|it| search.selects_rest(it)).take(limit).collect())
 }
 
-/// Returns whether messages with `key` would wait behind the blocked key.
-fn blocks(node: &Node, blocked: &keylane::BlockedKey, key: &[u8]) -> bool {
-    let Some(own) = blocked.key.bytes() else { return false };
+/// Returns why a retry of this message would not lead to a call at once.
+pub(super) fn retry_warning(node: &Node, queue: QueueId, offset: Offset) -> Option<String> {
+    let keys = node.consumer.blocked_keys(None, usize::MAX);
+    let key = keys.iter().find(|key| key.queue == queue && key.offset == offset)?;
+    Waits::new(&node.consumer, &node.consumer.tenants(usize::MAX)).retry_warning(key)
+}
+
+/// Returns whether messages with `key` would wait behind the `own` key of a message in this queue.
+fn blocks(node: &Node, queue: QueueId, own: &[u8], key: &[u8]) -> bool {
     let Some(watches) = &node.member.watches else { return own == key };
-    let watch = watches.of_topic(blocked.queue.topic());
-    let identity = |key| watch.keys().routing.identity_of_shown(blocked.queue, key);
+    let watch = watches.of_topic(queue.topic());
+    let identity = |key| watch.keys().routing.identity_of_shown(queue, key);
     identity(own) == identity(key)
 }
 
@@ -98,6 +130,7 @@ pub(super) fn causes(node: &Node, tenants: &[TenantStatus]) -> Vec<Cause> {
             key: text(&first.key),
             state: text(first.state).unwrap_or_default(),
             error: first.error.clone(),
+            waits_for: throttle(first),
             ..Cause::default()
         }
     }));

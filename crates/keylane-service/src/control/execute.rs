@@ -8,10 +8,10 @@ use std::time::Duration;
 use keylane::Offset;
 
 use super::store::Store;
-use super::{Node, assigned, blocked, overview, seek, too_large};
+use super::{Node, assigned, blocked, overview, seek, spelling, too_large};
 use crate::protocol::{
-    Abilities, Checked, Command, Done, MemberStatus, Note, Paused, Refusal, Reply, Rule,
-    split_queue,
+    Abilities, Checked, Command, Done, MemberStatus, Note, Paused, Refusal, Reply, Rule, Unblock,
+    Unblocking, split_queue,
 };
 use crate::rules::count_matches;
 use crate::state::controls;
@@ -20,7 +20,7 @@ use crate::state::link::Link;
 use crate::state::survey::Survey;
 
 /// The timeout for broker operations. It is shorter than the timeout of an HTTP request.
-const TIMEOUT: Duration = Duration::from_secs(8);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Where a command is executed.
 #[derive(Clone, Copy)]
@@ -50,13 +50,7 @@ pub(crate) fn execute(
         Command::Unowned(owned) => return target.unowned(owned),
         Command::Seek(it) if it.dry_run => return seek::plan(target.node()?, it).map(Reply::Plan),
         Command::Seek(it) => seek::run(target.node()?, it)?,
-        Command::Unblock(it) => {
-            let consumer = &target.node()?.consumer;
-            let queue = assigned(&consumer.metrics(), &it.queue)?.queue;
-            let offset = Offset::new(it.offset).ok_or_else(too_large)?;
-            consumer.unblock(queue, offset, it.action.into())?;
-            (Done::default(), format!("unblocked {queue} offset {offset} with {:?}", it.action))
-        }
+        Command::Unblock(request) => unblock(target.node()?, request)?,
         Command::LiftBudget => {
             let keys = target.node()?.consumer.lift_dead_letter_budget()?;
             let what = format!("lifted the dead-letter budget, for which {keys} keys were waiting");
@@ -65,7 +59,7 @@ pub(crate) fn execute(
         Command::AddRule(rule, note) => {
             let rule = rule.clone().checked().map_err(Refusal::invalid)?;
             if let Target::Member(node) = target {
-                check_rule(node, &rule)?;
+                count_matches(&node.consumer, &rule).map_err(Refusal::invalid)?;
             }
             let what = format!("added the rule {}", rule.id);
             (Done { id: Some(rule.id.clone()), ..store.add_rule(rule, note)? }, what)
@@ -93,12 +87,27 @@ pub(crate) fn execute(
 fn check_rule(node: &Node, rule: &Rule) -> Result<Checked, Refusal> {
     let rule = rule.clone().checked().map_err(Refusal::invalid)?;
     let matches = count_matches(&node.consumer, &rule).map_err(Refusal::invalid)?;
-    let warnings = node.controls.lock().warnings_for(&rule);
+    let mut warnings = node.controls.lock().warnings_for(&rule);
+    if matches == 0 {
+        warnings.extend(spelling::warning(node, &rule.subject().map_err(Refusal::invalid)?));
+    }
     Ok(Checked { id: rule.id, matches, warnings, ..Checked::default() })
 }
 
 /// The result of a change, with a description for the log.
 type Changed = Result<(Done, String), Refusal>;
+
+fn unblock(node: &Node, Unblock { queue, offset, action }: &Unblock) -> Changed {
+    let queue = assigned(&node.consumer.metrics(), queue)?.queue;
+    let offset = Offset::new(*offset).ok_or_else(too_large)?;
+    let mut done = Done::default();
+    // Check before the retry, because the retry's own result can start a new wait.
+    if matches!(action, Unblocking::Retry) {
+        done.warnings.extend(blocked::retry_warning(node, queue, offset));
+    }
+    node.consumer.unblock(queue, offset, (*action).into())?;
+    Ok((done, format!("unblocked {queue} offset {offset} with {action:?}")))
+}
 
 impl<'a> Target<'a> {
     fn node(self) -> Result<&'a Node, Refusal> {

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::problems::Problem;
 use super::{Node, agent, calls, report};
+use crate::problem::{Problem, Severity};
 use crate::protocol::{RulesStatus, TopicStatus};
 use crate::state::controls::{self, ALL, GroupLimits, Wanted};
 use crate::state::gate::Gate;
@@ -61,6 +61,7 @@ pub(crate) fn join(node: &Arc<Node>) -> std::io::Result<()> {
     if node.member.group.is_some() {
         return calls::serve(node).and_then(|()| agent::start(node));
     }
+    node.member.call_limits.apply_alone(&node.consumer);
     node.member.gate.iter().for_each(|gate| gate.open());
     Ok(())
 }
@@ -108,14 +109,10 @@ impl Group {
         self.gate.set_paused(wanted.paused.clone(), consumer);
         let (topic, rules) = (&self.link().location().topic, wanted.rules.len());
         log::info!("applied {topic}: {rules} rules, {} pauses", wanted.paused.len());
-        refused.iter().for_each(|why| log::error!("not applied from {topic}: {why:?}"));
         {
             let mut shown = self.shown.lock();
             (shown.limits, shown.refused) = (wanted.group_limits, refused);
             shown.is_lost = wanted.is_lost;
-        }
-        if wanted.is_lost && !enforced.wanted.is_lost {
-            log::error!("{LOST}");
         }
         node.cache.clear();
         enforced.wanted = wanted;
@@ -125,18 +122,28 @@ impl Group {
 
     pub(super) fn problems(&self) -> Vec<Problem> {
         let Shown { refused, uncapped, is_lost, .. } = self.shown.lock().clone();
-        let outage = self.link().problem().map(|error| match self.gate.is_open() {
-            true => format!("the last known rules and limits stay in force: {error}"),
-            false => format!("this member waits for its rules: {error}"),
-        });
-        let refused = refused.iter().chain(&uncapped);
-        let refused = refused.map(|why| format!("not applied from the state topic: {why}"));
-        outage
-            .into_iter()
-            .chain(refused)
-            .map(|what| Problem { kind: "state_topic", what })
-            .chain(is_lost.then(|| Problem { kind: "state_lost", what: LOST.to_owned() }))
-            .collect()
+        let error =
+            |subject: &str, what| Problem::new(Severity::Error, "state_topic", subject, what);
+        // Read the gate first, so that the end of a normal start cannot look like an outage.
+        let has_started = self.gate.is_open();
+        let mut all = Vec::from_iter(self.link().problem().map(|why| match has_started {
+            true => {
+                error("outage", format!("the last known rules and limits stay in force: {why}"))
+            }
+            // Every start waits. If the wait is long, the gate passes the error to the engine's log.
+            false => {
+                error("start", format!("this member waits for its rules: {why}")).without_log()
+            }
+        }));
+        let topic = &self.link().location().topic;
+        for why in refused.iter().chain(&uncapped) {
+            let problem = error(why, format!("not applied from the state topic: {why}"));
+            all.push(problem.logged_as(format!("not applied from {topic}: {why:?}")));
+        }
+        if is_lost {
+            all.push(Problem::new(Severity::Error, "state_lost", "", LOST.to_owned()));
+        }
+        all
     }
 
     /// Adds the state topic to `status`, and marks the rules that are stored in it.

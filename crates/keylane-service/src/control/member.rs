@@ -5,8 +5,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::fetches::Fetches;
 use super::group::Group;
+use super::group_calls::CallLimits;
 use super::routes::RouteCounts;
 use crate::keys::{KeyWatch, Watches};
+use crate::problem::Problem;
 use crate::protocol::{Identity, SourceName};
 use crate::source::{Broker, Subscription};
 use crate::state::gate::Gate;
@@ -30,6 +32,7 @@ pub(crate) struct Member {
     pub(crate) survey: Option<Survey>,
     /// The member's connection to its group, or `None` without a state topic.
     pub(crate) group: Option<Group>,
+    pub(crate) call_limits: CallLimits,
     pub(crate) reports: Reports,
 }
 
@@ -37,11 +40,10 @@ pub(crate) struct Member {
 #[derive(Default)]
 pub(crate) struct Reports {
     pub(crate) filtered: Arc<AtomicU64>,
-    pub(crate) selectors: Option<Texts>,
-    pub(crate) unused_filters: Option<Texts>,
+    pub(crate) problems: Option<Detector>,
 }
 
-type Texts = Box<dyn Fn() -> Vec<String> + Send + Sync>;
+type Detector = Box<dyn Fn() -> Vec<Problem> + Send + Sync>;
 
 impl Member {
     pub(crate) fn new(

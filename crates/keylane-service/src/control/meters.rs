@@ -9,6 +9,7 @@ use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use parking_lot::Mutex;
 
 use super::{Node, problems};
+use crate::problem::Problem;
 use crate::state::record::Ignored;
 use crate::version::{COMMIT, VERSION};
 
@@ -47,33 +48,33 @@ fn set_problems(node: &Node, kind: &'static str, count: usize) {
 /// Records the service's metrics if the program has installed its own recorder, in which case
 /// [`render`] produces no output.
 pub(super) fn export(node: &Node) {
-    let is_file_invalid = export_problems(node);
+    let problems = export_problems(node);
     // Keep the service's recorder from being installed meanwhile. It would receive these series,
     // and `render` would then print them twice.
     let _installing = INSTALLING.lock();
     if !matches!(RECORDER.get(), Some(Some(_))) {
         record(
             node,
-            is_file_invalid,
+            &problems,
             vec![Label::new("consumer", node.consumer.thread_name().to_owned())],
         );
     }
 }
 
-/// Adds the service's problems to the engine's gauge. Returns whether the rules file is invalid.
-fn export_problems(node: &Node) -> bool {
-    let all = problems::of_service(node);
+/// Adds the service's problems to the engine's gauge, and returns them.
+fn export_problems(node: &Node) -> Vec<Problem> {
+    let all: Vec<_> = problems::review(node).into_iter().map(|(problem, _)| problem).collect();
     for kind in problems::KINDS {
-        set_problems(node, kind, all.iter().filter(|it| it.kind == kind).count());
+        set_problems(node, kind, all.iter().filter(|problem| problem.kind == kind).count());
     }
-    all.iter().any(|it| it.kind == "rules_file")
+    all
 }
 
 /// Renders the metrics in Prometheus' text format. Returns `None` if the program has its own
 /// recorder.
 pub(crate) fn render(node: &Node) -> Option<String> {
     let of_process = install_recorder()?;
-    let is_file_invalid = export_problems(node);
+    let problems = export_problems(node);
     // The engine reports skip and dead-letter rules as a problem even if they are spent (no
     // remaining message matches them). Clear the gauge if only such rules are left.
     if node.spent.lock().covers_all_temporary(&node.consumer.rules()) {
@@ -82,21 +83,21 @@ pub(crate) fn render(node: &Node) -> Option<String> {
     // Render this member's series with a temporary recorder. They have no label for the member, so
     // in the global recorder they would collide with those of other members in this process.
     let of_member = PrometheusBuilder::new().build_recorder();
-    metrics::with_local_recorder(&of_member, || record(node, is_file_invalid, Vec::new()));
+    metrics::with_local_recorder(&of_member, || record(node, &problems, Vec::new()));
     Some(of_process.render() + &of_member.handle().render())
 }
 
-fn key_problems(node: &Node) -> usize {
+fn key_problems(node: &Node, of_service: &[Problem]) -> usize {
     if node.member.watches.is_none() {
         return 0;
     }
     let kinds = node.consumer.health().problems.into_iter().map(|problem| problem.kind);
     let of_engine =
         kinds.filter(|it| matches!(it, ProblemKind::KeyMissing | ProblemKind::KeysNeverRepeat));
-    node.member.key_watches().map(|watch| watch.problems().len()).sum::<usize>() + of_engine.count()
+    of_service.iter().filter(|problem| problem.concerns_keys).count() + of_engine.count()
 }
 
-fn record(node: &Node, is_file_invalid: bool, labels: Vec<Label>) {
+fn record(node: &Node, problems: &[Problem], labels: Vec<Label>) {
     let set = |name: &'static str, help: &'static str, value: usize| {
         describe_gauge!(name, help);
         gauge!(name, labels.clone()).set(value as f64);
@@ -104,12 +105,12 @@ fn record(node: &Node, is_file_invalid: bool, labels: Vec<Label>) {
     set(
         "keylane_rules_file_invalid",
         "Whether the rules file is unreadable or invalid.",
-        is_file_invalid.into(),
+        problems.iter().any(|problem| problem.kind == "rules_file").into(),
     );
     set(
         "keylane_key_problems",
         "Problems with keys or tenants that are missing or never repeat.",
-        key_problems(node),
+        key_problems(node, problems),
     );
     let info = "keylane_build_info";
     describe_gauge!(info, "Always 1; the labels have Keylane's version and commit.");

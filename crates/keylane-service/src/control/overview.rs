@@ -49,6 +49,26 @@ fn read(node: &Node, own: Option<MemberStatus>) -> Directory {
     Directory::read(group::of(node).link(), now_ms() - SILENT_MS, own)
 }
 
+/// Like [`read`], but while the state topic is unavailable, it keeps the members that were alive
+/// when this member last read its own heartbeat. Their silence then says nothing about them.
+fn read_last_known(node: &Node, own: Option<MemberStatus>) -> Directory {
+    let link = group::of(node).link();
+    let own_seen_ms = link.view().roster.get(link.id()).map(|member| member.seen_ms);
+    let known_ms = match own_seen_ms {
+        Some(seen_ms @ 1..) if !link.is_current() => seen_ms,
+        _ => now_ms(),
+    };
+    Directory::read(link, known_ms - SILENT_MS, own)
+}
+
+/// Returns the other members' reports. Without a state topic there are none.
+pub(super) fn others(node: &Node) -> Vec<MemberStatus> {
+    match node.member.group {
+        Some(_) => read_last_known(node, None).members,
+        None => Vec::new(),
+    }
+}
+
 /// Returns the partitions that this member owns and, with a state topic, those of the other
 /// members.
 pub(super) fn owned_partitions(node: &Node) -> HashSet<String> {
@@ -64,9 +84,11 @@ pub(crate) fn members(node: &Node) -> Members {
 
 pub(crate) fn overview(node: &Node) -> Overview {
     let own = status::snapshot(node);
-    let members = read(node, Some(report::of(node, own.clone()))).members;
-    let unowned = node.member.survey.as_ref().map(|survey| survey.unowned(&owned(&members)));
-    let status = GroupStatus::merge(own, &members, unowned.unwrap_or_default());
+    let directory = read_last_known(node, Some(report::of(node, own.clone())));
+    let members = &directory.members;
+    let unowned = node.member.survey.as_ref().map(|survey| survey.unowned(&owned(members)));
+    let status =
+        GroupStatus::merge(own, members, &directory.missing(), unowned.unwrap_or_default());
     let view = group::of(node).link().view();
     // An interval of the history is complete only once every member has reported it in a later
     // heartbeat.
@@ -95,7 +117,7 @@ impl GroupSearch {
     /// seconds, and every member would have to read all replies from the state topic.
     pub(crate) fn run(&self, node: &Node) -> Result<Found, Refusal> {
         let (link, search) = (group::of(node).link(), self.of_member());
-        let directory = read(node, Some(report::now(node)));
+        let directory = read_last_known(node, Some(report::now(node)));
         let others = directory.members.iter().filter(|it| it.member.id != link.id());
         let ids: Vec<_> = others.clone().map(|it| &*it.member.id).collect();
         let whole = |keys: Vec<_>| (keys.len() < BLOCKED_MAX, keys);

@@ -1,16 +1,22 @@
-//! Collects a member's problems into a single list, which probes, status and metrics all use.
+//! Collects a member's problems into a single list, which the log, probes, status and metrics
+//! all use.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use keylane::ProblemKind;
 
 use super::{Node, text};
+use crate::problem::{Problem, Severity};
 use crate::protocol::{self, Health};
+use list::{ProblemList, Update};
+
+mod list;
 
 /// The problem kinds that the service adds to the engine's. A test checks that the manual has a
 /// remedy for each, and either an alert or a reason why there is none.
-pub(super) const KINDS: [&str; 10] = [
+pub(super) const KINDS: [&str; 11] = [
     "rules_file",
+    "rule_warning",
     "state_topic",
     "state_lost",
     "tenant_missing",
@@ -25,28 +31,38 @@ pub(super) const KINDS: [&str; 10] = [
 /// The timeout for locking the controls, since the rules file may be on a file system that hangs.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// A problem that only the service can see.
-#[derive(Debug)]
-pub(crate) struct Problem {
-    /// The problem's kind, which is one of [`KINDS`].
-    pub(crate) kind: &'static str,
-    pub(crate) what: String,
+/// What the previous review of the problems has found.
+#[derive(Default)]
+pub(crate) struct Reviewed {
+    list: ProblemList,
+    /// The problems of the rules and limits, for a review that cannot lock them.
+    of_controls: Vec<Problem>,
 }
 
-pub(super) fn of_service(node: &Node) -> Vec<Problem> {
-    let file_error = node.controls.try_lock_for(LOCK_TIMEOUT).and_then(|it| it.file_error());
-    let mut all = Vec::from_iter(file_error.map(|error| Problem {
-        kind: "rules_file",
-        what: format!("the previous rules and limits stay in force: {error}"),
-    }));
+/// Runs every detector, and logs the problems that have begun or ended. Returns the problems that
+/// health lists, with their ages.
+pub(crate) fn review(node: &Node) -> Vec<(Problem, Duration)> {
+    let of_controls = node.controls.try_lock_for(LOCK_TIMEOUT).map(|controls| controls.problems());
+    // Hold the lock while the detectors run. Otherwise a slower review could apply an older result,
+    // which would end a problem and have it logged again. Hold it while logging, too, so that the
+    // last review before an exit waits for the lines of an earlier one.
+    let mut reviewed = node.problems.lock();
+    if let Some(problems) = of_controls {
+        reviewed.of_controls = problems;
+    }
+    let mut all = reviewed.of_controls.clone();
     all.extend(node.member.group.iter().flat_map(|group| group.problems()));
     all.extend(node.member.key_watches().flat_map(|watch| watch.problems()));
-    let selectors = node.member.reports.selectors.iter().flat_map(|problems| problems());
-    all.extend(selectors.map(|what| Problem { kind: "selector", what }));
-    let filters = node.member.reports.unused_filters.iter().flat_map(|problems| problems());
-    all.extend(filters.map(|what| Problem { kind: "unused_filter", what }));
-    debug_assert!(all.iter().all(|it| KINDS.contains(&it.kind)), "an unlisted kind: {all:?}");
-    all
+    all.extend(node.member.reports.problems.iter().flat_map(|detect| detect()));
+    let Update { listed, begun, ended } = reviewed.list.update(all, Instant::now());
+    for (kind, lasted) in ended {
+        log::info!("a problem of the kind {kind} has ended after {lasted:.1?}");
+    }
+    for problem in begun {
+        problem.log();
+    }
+    debug_assert!(listed.iter().all(|(problem, _)| KINDS.contains(&problem.kind)), "{listed:?}");
+    listed
 }
 
 /// Returns the health, listing the service's problems first, and a short summary of the member's
@@ -57,10 +73,11 @@ pub(crate) fn health(node: &Node) -> (Health, String) {
         engine.problems.retain(|problem| problem.kind != ProblemKind::Rule);
     }
     let severity = |is_error| Some(if is_error { "error" } else { protocol::NOTICE }.to_owned());
-    let own = of_service(node).into_iter().map(|Problem { kind, what }| protocol::Problem {
-        kind: kind.to_owned(),
-        what,
-        severity: severity(kind != "unused_filter"),
+    let own = review(node).into_iter().map(|(problem, age)| protocol::Problem {
+        kind: problem.kind.to_owned(),
+        severity: severity(problem.severity == Severity::Error),
+        what: problem.what,
+        lasting: Some(age.as_secs_f64()),
         ..Default::default()
     });
     let of_engine = engine.problems.drain(..).map(|it| protocol::Problem {

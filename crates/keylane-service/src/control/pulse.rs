@@ -1,7 +1,7 @@
-//! Measures the consumer's activity, and applies its shares of the group's rate limits and the
-//! group's tenant holds.
+//! Measures the consumer's activity, and applies its shares of the group's limits and the group's
+//! tenant holds.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
@@ -9,9 +9,10 @@ use keylane::{Bytes, Consumer, Metrics, Rate};
 
 use super::Node;
 use super::group::Group;
+use super::group_calls::{CallLimits, GroupCalls};
 use super::status::Window;
 use crate::protocol::{Note, RateSpec, to_hex};
-use crate::state::controls::{self, Edit, GroupLimits, Held};
+use crate::state::controls::{self, Edit, GroupLimits, HoldEntry};
 use crate::state::holds::{Holds, Step, tenant_id};
 use crate::state::link::Link;
 use crate::state::pacer::{Pace, Pacer, Round, Use};
@@ -23,6 +24,7 @@ const PEER_SILENT_MS: i64 = 5_000;
 
 pub(super) struct Meter {
     pacer: Pacer,
+    calls: GroupCalls,
     holds: Holds,
     latency: Window,
     /// The start of the current round, which is the interval between two pulses (heartbeats). The
@@ -39,14 +41,17 @@ fn small(count: u64) -> u32 {
 }
 
 impl Meter {
-    pub(super) fn new(since: Instant) -> Self {
+    pub(super) fn new(limits: &CallLimits, since: Instant) -> Self {
         let (pacer, holds, latency, before, tenants) = Default::default();
-        Self { pacer, holds, latency, since, before, tenants, has_caps: false }
+        let calls = GroupCalls::new(limits);
+        Self { pacer, calls, holds, latency, since, before, tenants, has_caps: false }
     }
 
-    /// Accumulates the tenants' usage, and synchronizes tenant holds with the group.
+    /// Accumulates the tenants' usage, synchronizes tenant holds with the group, and starts to use the
+    /// calls that the other members have left free.
     pub(super) fn collect(&mut self, node: &Node, group: &Group) {
         let (consumer, link) = (&node.consumer, group.link());
+        self.calls.confirm(consumer, link, || peers(link));
         let mut active = Vec::new();
         for usage in consumer.take_tenant_usage() {
             if self.has_caps {
@@ -73,7 +78,7 @@ impl Meter {
         next: Range<Instant>,
     ) -> Pulse {
         let limits = group.shown.lock().limits;
-        let is_limited = limits != GroupLimits::default();
+        let is_limited = limits != GroupLimits::default() || !self.calls.is_empty();
         let span = next.start - std::mem::replace(&mut self.since, next.start);
         let before = std::mem::replace(&mut self.before, now.clone());
         let added = |count: fn(&Metrics) -> u64| count(now).saturating_sub(count(&before));
@@ -97,7 +102,10 @@ impl Meter {
         let pace = self.pacer.finish_round(limits, &round);
         self.apply(&pace, node, group);
         let latency = self.latency.recent(&now.call_buckets, next.start);
-        Pulse {
+        // Slots need no reserve for partitions that are between two owners, because members claim them.
+        let has_all = peers.is_some() && !has_silent_member(link);
+        let part = if has_all { 1.0 } else { pace.part };
+        let pulse = Pulse {
             member: link.id().to_owned(),
             time_ms: now_ms(),
             span_ms: small(millis(span).unsigned_abs()),
@@ -111,7 +119,9 @@ impl Meter {
             p99: latency.p99,
             demand: pace.demand,
             tenants: pace.tenant_demands,
-        }
+            calls: BTreeMap::new(),
+        };
+        Pulse { calls: self.calls.finish_round(&node.consumer, part, peers, &pulse), ..pulse }
     }
 
     fn apply(&mut self, pace: &Pace, node: &Node, group: &Group) {
@@ -137,6 +147,13 @@ fn peers(link: &Link) -> Vec<Pulse> {
     others.filter(|(_, it)| it.was_seen_since(since_ms)).map(|(_, it)| it.pulse.clone()).collect()
 }
 
+/// Returns whether a member has stopped writing without a farewell, and so may still make calls.
+fn has_silent_member(link: &Link) -> bool {
+    let since_ms = now_ms() - PEER_SILENT_MS;
+    let view = link.view();
+    view.roster.members().any(|(_, member)| !member.pulse.left && !member.was_seen_since(since_ms))
+}
+
 fn take_step(step: Step, consumer: &Consumer, link: &Link) {
     let duration = |left_ms: i64| Duration::from_millis(left_ms.max(0).unsigned_abs());
     match step {
@@ -146,7 +163,7 @@ fn take_step(step: Step, consumer: &Consumer, link: &Link) {
         Step::Release(name) => _ = consumer.release_holds(Some(&name)),
         Step::Publish(name, left_ms) if link.is_current() => {
             let is_shown = !consumer.hides_keys() && name.len() <= 256;
-            let held = Held { tenant_hex: is_shown.then(|| to_hex(&name)) };
+            let held = HoldEntry { tenant_hex: is_shown.then(|| to_hex(&name)) };
             let note = Note { reason: None, expires_in: Some(duration(left_ms)) };
             link.send(&Edit::hold(&tenant_id(&name), Some(held)).to_record(link, &note));
         }

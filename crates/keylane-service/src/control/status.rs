@@ -159,7 +159,7 @@ fn gauges(metrics: &Metrics) -> Gauges {
     }
 }
 
-fn partition(queue: &QueueMetrics) -> Partition {
+pub(super) fn partition(queue: &QueueMetrics) -> Partition {
     Partition {
         queue: queue.queue.to_string(),
         committed: queue.committed.map(|it| it.get()),

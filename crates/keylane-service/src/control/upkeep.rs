@@ -1,4 +1,5 @@
-//! The thread that reloads the rules file, detects spent rules, and exports metrics.
+//! The thread that reloads the rules file, detects spent rules, reviews the problems, and exports
+//! metrics.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use keylane::Message;
 use serde_json::Value;
 
-use crate::field::{Field, Routing, pointer};
+use crate::field::{Field, pointer};
+use crate::routing::Routing;
 
 /// The number of messages from which suggested names are collected.
 const EXAMINED_MAX: usize = 20;

@@ -7,7 +7,7 @@ use keylane::Message;
 use keylane::source::analysis::Share;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::field::{Record, Routing};
+use crate::routing::{Record, Routing};
 use crate::schema::{Declared, Frame, Part, SchemaId};
 
 /// The maximum number of distinct field lists or schema ids among a topic's keys that can still be

@@ -15,11 +15,12 @@ use keylane::source::analysis::Share;
 use keylane::{Bytes, Message};
 use parking_lot::Mutex;
 
-use super::{Absences, Doubts, FIX_FOR_ORIGIN, Keys, Spread, replay_advice};
-use crate::admin::Problem;
-use crate::check::Verify;
-use crate::field::{Found, key_of};
-use crate::service::hooks::Skips;
+use super::doubts::Doubt;
+use super::{Absences, Doubts, FIX_FOR_ORIGIN, Keys, Skips, Spread, replay_advice};
+use crate::field::Found;
+use crate::intake::Verify;
+use crate::problem::{Problem, Severity};
+use crate::routing::key_of;
 
 /// The maximum number of messages examined per topic and second.
 const EXAMINED_MAX: usize = 1_000;
@@ -51,10 +52,6 @@ struct Topic {
     spread: (Spread, Instant),
     /// The latest problem with spread keys, and when it was detected.
     spread_problem: Option<(String, Instant)>,
-    /// When each kind of key issue was first detected.
-    doubted_at: BTreeMap<&'static str, Instant>,
-    /// The kinds of problems that were logged.
-    logged: BTreeSet<&'static str>,
 }
 
 impl KeyWatch {
@@ -141,13 +138,9 @@ impl KeyWatch {
             return false;
         }
         let has_identity = routing.identity_by_own_key(message).is_some();
-        let (name, mut topics) = (message.queue().topic(), self.topics.lock());
-        let Some(topic) = topics.get_mut(name) else { return !has_identity };
-        let is_placed = topic.doubts.add_tombstone(has_identity);
-        if !is_placed {
-            topic.note_doubts(name, Instant::now());
-        }
-        !is_placed
+        let mut topics = self.topics.lock();
+        let Some(topic) = topics.get_mut(message.queue().topic()) else { return !has_identity };
+        !topic.doubts.add_tombstone(has_identity)
     }
 
     fn count_missing<'a>(&self, message: &Message, found: Found<'a>) -> Option<Cow<'a, [u8]>> {
@@ -177,15 +170,8 @@ impl KeyWatch {
             self.judge_spread(name, topic, now);
         }
         let count = topic.take_budget(messages.len());
-        if count == 0 {
-            return;
-        }
-        messages[..count].iter().for_each(|message| self.examine(topic, message));
-        topic.note_doubts(name, now);
-        for problem in self.topic_problems(name, topic) {
-            if topic.logged.insert(problem.kind) {
-                log::error!("{}", problem.what);
-            }
+        for message in &messages[..count] {
+            self.examine(topic, message);
         }
     }
 
@@ -215,9 +201,6 @@ impl KeyWatch {
         topic.spread_problem.take_if(|(_, at)| now - *at >= MISSING_LASTS);
         if let Some(what) = problem {
             let what = format!("{name}: {what}: {}", self.keys.fix_for_spread());
-            if topic.spread_problem.is_none() {
-                log::error!("{what}");
-            }
             topic.spread_problem = Some((what, now));
         }
     }
@@ -227,19 +210,17 @@ impl KeyWatch {
         for (name, topic) in &mut *self.topics.lock() {
             self.judge_spread(name, topic, Instant::now());
             if let Some((what, _)) = &topic.spread_problem {
-                problems.push(Problem { kind: "keys_spread", what: what.clone() });
+                problems.push(Problem::new(Severity::Error, "keys_spread", *name, what.clone()));
             }
-            let is_expected = |it: &Problem| it.kind == "selector" && self.keys.has_rare_selectors;
-            problems
-                .extend(self.topic_problems(name, topic).into_iter().filter(|it| !is_expected(it)));
-            for doubt in topic.doubts.list().filter(|doubt| doubt.is_problem) {
-                if topic.doubted_at.get(doubt.kind).is_none_or(|at| at.elapsed() < MISSING_LASTS) {
-                    let what = format!("{name}: {}: {}", doubt.what, doubt.fix);
-                    problems.push(Problem { kind: doubt.kind, what });
-                }
+            problems.extend(self.absence_problems(name, topic));
+            for Doubt { kind, what, fix, is_problem } in topic.doubts.list() {
+                let severity = if is_problem { Severity::Error } else { Severity::Advice };
+                let problem = Problem::new(severity, kind, *name, format!("{name}: {what}: {fix}"));
+                // The evidence for a doubt is never discarded, so the problem has to expire.
+                problems.push(Problem { listed_for: Some(MISSING_LASTS), ..problem });
             }
         }
-        problems
+        problems.into_iter().map(|problem| Problem { concerns_keys: true, ..problem }).collect()
     }
 
     fn missing_problem(&self) -> Option<String> {
@@ -259,29 +240,31 @@ impl KeyWatch {
         Some(what)
     }
 
-    fn topic_problems(&self, name: &str, topic: &Topic) -> Vec<Problem> {
+    fn absence_problems(&self, name: &str, topic: &Topic) -> Vec<Problem> {
         let keys = &self.keys;
+        let selector = |setting: &str, what| {
+            let severity = if keys.has_rare_selectors { Severity::Advice } else { Severity::Error };
+            Problem::new(severity, "selector", format!("{name} {setting}"), what)
+        };
         let mut problems = Vec::new();
         if let Some(what) = topic.absences.of_barrier(keys, ABSENCE_SAMPLE_MIN) {
-            let what = format!("{name}: {what}: {}", keys.fix_for_barrier());
-            problems.push(Problem { kind: "selector", what });
+            let fix = keys.fix_for_barrier();
+            let what = format!("{name}: {what}: {fix}; {}", replay_advice(name));
+            problems.push(selector("barrier", what));
         }
         // Some messages commonly lack a tenant, so report a problem only if all messages lack it.
         if topic.tenantless.majority() == Some(100) {
             let what = format!(
-                "{name}: no message has {}{}: {}",
+                "{name}: no message has {}{}: {}; {}",
                 keys.tenant_name(),
                 topic.absences.tenant.hint(),
-                keys.fix_for_tenant()
+                keys.fix_for_tenant(),
+                replay_advice(name),
             );
-            problems.push(Problem { kind: "tenant_missing", what });
-        }
-        for problem in &mut problems {
-            problem.what += &format!("; {}", replay_advice(name));
+            problems.push(Problem::new(Severity::Error, "tenant_missing", name, what));
         }
         if let Some(what) = topic.absences.of_origin(ABSENCE_SAMPLE_MIN) {
-            let what = format!("{name}: {what}: {FIX_FOR_ORIGIN}");
-            problems.push(Problem { kind: "selector", what });
+            problems.push(selector("origin_id_from", format!("{name}: {what}: {FIX_FOR_ORIGIN}")));
         }
         problems
     }
@@ -320,17 +303,6 @@ impl Topic {
             doubts: Doubts::default(),
             spread: (Spread::default(), now),
             spread_problem: None,
-            doubted_at: BTreeMap::new(),
-            logged: BTreeSet::new(),
-        }
-    }
-
-    fn note_doubts(&mut self, name: &str, now: Instant) {
-        for doubt in self.doubts.list() {
-            self.doubted_at.entry(doubt.kind).or_insert_with(|| {
-                log::warn!("{name}: {}: {}", doubt.what, doubt.fix);
-                now
-            });
         }
     }
 

@@ -4,8 +4,8 @@ use keylane::Message;
 use keylane::source::advice::KeyAdvice;
 
 use super::KeyWatch;
-use crate::check::Verify;
-use crate::route::PerRoute;
+use crate::intake::Verify;
+use crate::per_route::PerRoute;
 
 pub(crate) type Watches = PerRoute<KeyWatch>;
 

@@ -13,7 +13,8 @@ use parking_lot::Mutex;
 
 use super::Launch;
 use crate::Settings;
-use crate::check::{self, Check, Finding, Format};
+use crate::check::{self, Check, Format};
+use crate::finding::Finding;
 
 /// How long the program may take to start its other services.
 const WAIT: Duration = Duration::from_secs(10);

@@ -21,6 +21,16 @@ object! {
         error: Option<String>,
         tenant: Option<String>,
         tenant_hex: Option<String>,
+        /// What the key waits for: `backoff`, `requested_delay`, `key_rate_limit`, `rule`,
+        /// `tenant_rule`, `pause`, `hold`, `breaker` or `crash_isolation`.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        waits_for: Option<String>,
+        /// When that wait ends, if a timer ends it.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        wait_ends_ms: Option<i64>,
+        /// The blocking message's timestamp.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        timestamp_ms: Option<i64>,
         /// The id of its [`Cause`].
         #[serde(skip_serializing_if = "Option::is_none")]
         cause: Option<String>,
@@ -48,6 +58,9 @@ object! {
         key: Option<String>,
         state: String,
         error: Option<String>,
+        /// What the keys wait for, if they are throttled without an error.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        waits_for: Option<String>,
     }
 }
 
@@ -66,11 +79,11 @@ pub struct Search {
     pub key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key_hex: Option<String>,
-    /// A hex-encoded key. Selects the blocked keys that this key is ordered with, and therefore
-    /// waits for.
+    /// A hex-encoded key. Selects the first unfinished message that this key is ordered with in each
+    /// partition, even if that message only waits for a worker.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub blocks_hex: Option<String>,
-    /// A substring that the key must contain.
+    /// A substring that the key must contain, or the key's whole displayed text.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub contains: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -142,6 +155,7 @@ impl Search {
         };
         let has_part = |part: &String| {
             part.is_empty()
+                || is_named(part)
                 || bytes.unwrap_or_default().windows(part.len()).any(|it| it == part.as_bytes())
         };
         self.key.as_ref().is_none_or(is_named)

@@ -106,7 +106,7 @@ struct Id {
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Held {
+struct ReleaseBody {
     tenant: Option<String>,
     tenant_hex: Option<String>,
 }
@@ -138,9 +138,9 @@ impl Command {
             "limit" => LimitChange::parse(body).map(|limit| Self::Limit(limit, note)),
             "pause" => from_value(body).map(|Scope { queue }| Self::Pause(queue, note)),
             "resume" => from_value(body).map(|Scope { queue }| Self::Resume(queue, note)),
-            "release" => {
-                Ok(Self::Release(from_value::<Held>(body).map_err(Refusal::invalid)?.tenant()?))
-            }
+            "release" => Ok(Self::Release(
+                from_value::<ReleaseBody>(body).map_err(Refusal::invalid)?.tenant()?,
+            )),
             "acknowledge" => from_value(body).map(|Nothing {}| Self::Acknowledge),
             "lift-budget" => from_value(body).map(|Nothing {}| Self::LiftBudget),
             "unblock" => from_value(body).map(Self::Unblock),
@@ -226,7 +226,7 @@ impl Note {
     }
 }
 
-impl Held {
+impl ReleaseBody {
     fn tenant(self) -> Result<Option<Vec<u8>>, Refusal> {
         match (self.tenant, self.tenant_hex) {
             (name, None) => Ok(name.map(String::into_bytes)),

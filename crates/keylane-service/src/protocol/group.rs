@@ -47,6 +47,8 @@ pub(crate) struct GroupStatus {
     #[serde(flatten)]
     total: MemberStatus,
     members: Vec<Summary>,
+    /// The members that fell silent without leaving the group, as they last reported.
+    missing_members: Vec<Summary>,
 }
 
 #[derive(Debug, Serialize)]
@@ -63,6 +65,8 @@ struct Summary {
     gauges: Gauges,
     rate_share: Option<f64>,
     time_ms: i64,
+    /// Seconds since the member's last heartbeat, or `None` for the responding member.
+    silent_for: Option<f64>,
 }
 
 impl Incident {
@@ -88,22 +92,32 @@ impl Incident {
 
 impl GroupStatus {
     /// Builds the group's status from `total`, the responding member's own status, by replacing its
-    /// numbers and lists with those of all members.
+    /// numbers and lists with those of all members. The `missing` members add only their counts of
+    /// past events, because their partitions may have new owners.
     pub(crate) fn merge(
         mut total: MemberStatus,
         members: &[MemberStatus],
+        missing: &[&MemberStatus],
         unowned: Vec<Unowned>,
     ) -> Self {
         let lag = unowned.iter().filter_map(|it| it.lag).fold(0, u64::saturating_add);
         let unread = Gauges { lag, unfinished: lag, ..Gauges::default() };
         total.gauges = members.iter().map(|it| &it.gauges).fold(unread, Gauges::plus);
-        total.counters =
-            members.iter().map(|it| &it.counters).fold(Counters::default(), Counters::plus);
+        let with_missing = || members.iter().chain(missing.iter().copied());
+        let counters = with_missing().map(|status| &status.counters);
+        total.counters = counters.fold(Counters::default(), Counters::plus);
         total.held_for = members.iter().filter_map(|it| it.held_for).reduce(f64::max);
 
         let mut problems = Vec::from_iter((!unowned.is_empty()).then(|| Problem {
             kind: "no_owner".to_owned(),
             what: format!("partitions without an owner: {}", unowned.len()),
+            ..Problem::default()
+        }));
+        problems.extend(missing.iter().map(|status| Problem {
+            kind: "member_missing".to_owned(),
+            what: "this member is missing".to_owned(),
+            lasting: status.silent_for,
+            member: Some(status.member.id.clone()),
             ..Problem::default()
         }));
         total.problems_total = members
@@ -127,9 +141,10 @@ impl GroupStatus {
         hot_keys.sort_by(|one, other| other.busy.total_cmp(&one.busy));
         total.hot_keys = first(hot_keys);
         total.blocked_by = first(Cause::merge(members.iter().flat_map(|it| it.blocked_by.clone())));
-        total.dead_letters_by = Some(first(dead_letters(members)));
+        total.dead_letters_by = Some(first(dead_letters(with_missing())));
         total.partitions = partitions(members, unowned);
-        Self { total, members: members.iter().map(summary).collect() }
+        let missing_members = missing.iter().copied().map(summary).collect();
+        Self { total, members: members.iter().map(summary).collect(), missing_members }
     }
 }
 
@@ -161,6 +176,7 @@ fn summary(status: &MemberStatus) -> Summary {
         gauges: status.gauges.clone(),
         rate_share: status.controls.state_topic.as_ref().and_then(|it| it.rate_share),
         time_ms: status.time_ms,
+        silent_for: status.silent_for,
     }
 }
 
@@ -198,9 +214,9 @@ fn tenants(members: &[MemberStatus]) -> Vec<Tenant> {
     all
 }
 
-fn dead_letters(members: &[MemberStatus]) -> Vec<Letters> {
+fn dead_letters<'a>(members: impl Iterator<Item = &'a MemberStatus>) -> Vec<Letters> {
     let mut by_kind = BTreeMap::<_, Letters>::new();
-    for row in members.iter().filter_map(|it| it.dead_letters_by.as_ref()).flatten() {
+    for row in members.filter_map(|status| status.dead_letters_by.as_ref()).flatten() {
         let known = by_kind.entry((&row.reason, &row.tenant)).or_default();
         *known = Letters { count: known.count.saturating_add(row.count), ..row.clone() };
     }

@@ -67,7 +67,8 @@ impl Abilities {
         match (limit, self.concurrency_max) {
             (LimitChange::Member(Limit::Concurrency(Some(calls))), Some(max)) if calls > max => {
                 Err(format!(
-                    "concurrency_limit is {calls}, but open_max or shards allows only {max}"
+                    "concurrency_limit is {calls}, but this member runs at most {max} calls at once, \
+                     and a limit can only lower that"
                 ))
             }
             (LimitChange::Group(GroupLimit::Tenant(Some(_))), _) => {

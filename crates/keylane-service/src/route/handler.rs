@@ -1,5 +1,5 @@
-//! The four kinds of handlers of a route. Each becomes a function that returns a future, so that one
-//! listener can call all of them.
+//! The kinds of handlers. Each becomes a function of the engine's messages, so that one listener can
+//! call all of them.
 
 use std::fmt;
 use std::pin::Pin;
@@ -7,23 +7,35 @@ use std::sync::Arc;
 
 use keylane::{AsyncBatch, AsyncContext, BatchHandled, BatchOutcome, Handled, Message, Outcome};
 
-use super::threads::Threads;
 use crate::intake::Intake;
-use crate::{BatchCall, Call, Reply};
+use crate::{BatchCall, Call, KeyCall, Reply, reply};
 
 pub(crate) type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// A handler with its decoder and state.
 pub(crate) enum Bound {
-    Each(Box<dyn Fn(Message, AsyncContext) -> Boxed<Handled> + Send + Sync>),
-    Batches(Box<dyn Fn(AsyncBatch) -> Boxed<BatchHandled> + Send + Sync>),
+    Async(Function<Boxed<Handled>, Boxed<BatchHandled>>),
+    Blocking(Function<Handled, BatchHandled>),
+}
+
+/// A function that returns `E` for each message, or `B` for several.
+pub(crate) enum Function<E, B> {
+    Each(Arc<dyn Fn(Message, AsyncContext) -> E + Send + Sync>),
+    Batches(Arc<dyn Fn(AsyncBatch) -> B + Send + Sync>),
 }
 
 /// How a handler is called.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Shape {
     pub(crate) is_blocking: bool,
-    pub(crate) takes_batches: bool,
+    pub(crate) takes: Takes,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Takes {
+    Message,
+    Batch,
+    Key,
 }
 
 /// A function that handles a [`Route`](crate::Route)'s values of type `T`, with the state `S`.
@@ -31,43 +43,53 @@ pub(crate) struct Shape {
 /// | | async | blocking |
 /// | --- | --- | --- |
 /// | each message | `async fn(T, Call<S>)` | `fn(T, Call<S>)` |
-/// | batches | `async fn(Vec<T>, BatchCall<S>)` | `fn(Vec<T>, BatchCall<S>)` |
+/// | all waiting messages of one key | `async fn(Vec<T>, KeyCall<S>)` | `fn(Vec<T>, KeyCall<S>)` |
+/// | batches of any keys | `async fn(Vec<T>, BatchCall<S>)` | `fn(Vec<T>, BatchCall<S>)` |
 ///
 /// It returns a [`Reply`]. `Kind` is inferred, so a closure has to declare its parameters' types. A
 /// blocking handler runs on threads of the service, and a timeout cancels its call but cannot
 /// interrupt it.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not the handler of a route",
-    note = "a handler takes `(T, Call<S>)` or `(Vec<T>, BatchCall<S>)`, and returns `Result<(), E>` \
-            or an outcome; if it is async, its future must be `Send`"
+    note = "a handler takes `(T, Call<S>)`, `(Vec<T>, KeyCall<S>)` or `(Vec<T>, BatchCall<S>)`, and \
+            returns `Result<(), E>` or an outcome; if it is async, its future must be `Send`"
 )]
 pub trait Handler<T, S, Kind>: Send + Sync + 'static {
     #[doc(hidden)]
     fn erase(self) -> Erased<T, S>;
 }
 
-type BindIntake<T, S> = Box<dyn FnOnce(Intake<T, S>, Arc<Threads>) -> Bound + Send>;
-
 /// A handler without its type.
 pub struct Erased<T, S> {
     shape: Shape,
-    bind: BindIntake<T, S>,
+    bind: Box<dyn FnOnce(Intake<T, S>) -> Bound + Send>,
 }
 
 impl<T, S> Erased<T, S> {
-    fn new(
-        shape: Shape,
-        bind: impl FnOnce(Intake<T, S>, Arc<Threads>) -> Bound + Send + 'static,
+    fn of_async(
+        takes: Takes,
+        bind: impl FnOnce(Intake<T, S>) -> Function<Boxed<Handled>, Boxed<BatchHandled>>
+        + Send
+        + 'static,
     ) -> Self {
-        Self { shape, bind: Box::new(bind) }
+        let shape = Shape { is_blocking: false, takes };
+        Self { shape, bind: Box::new(|intake| Bound::Async(bind(intake))) }
+    }
+
+    fn of_blocking(
+        takes: Takes,
+        bind: impl FnOnce(Intake<T, S>) -> Function<Handled, BatchHandled> + Send + 'static,
+    ) -> Self {
+        let shape = Shape { is_blocking: true, takes };
+        Self { shape, bind: Box::new(|intake| Bound::Blocking(bind(intake))) }
     }
 
     pub(super) fn shape(&self) -> Shape {
         self.shape
     }
 
-    pub(super) fn bind(self, intake: Intake<T, S>, threads: Arc<Threads>) -> Bound {
-        (self.bind)(intake, threads)
+    pub(super) fn bind(self, intake: Intake<T, S>) -> Bound {
+        (self.bind)(intake)
     }
 }
 
@@ -81,6 +103,10 @@ impl<T, S> fmt::Debug for Erased<T, S> {
 #[derive(Debug)]
 pub struct Kind<const IS_BLOCKING: bool, const TAKES_BATCHES: bool>;
 
+/// The `Kind` of a [`Handler`] that takes a [`KeyCall`].
+#[derive(Debug)]
+pub struct KindPerKey<const IS_BLOCKING: bool>;
+
 impl<T, S, H, F> Handler<T, S, Kind<false, false>> for H
 where
     T: Send + 'static,
@@ -89,8 +115,8 @@ where
     F: Future<Output: Reply<Outcome>> + Send + 'static,
 {
     fn erase(self) -> Erased<T, S> {
-        Erased::new(Shape { is_blocking: false, takes_batches: false }, |intake, _| {
-            Bound::Each(Box::new(move |message, context| {
+        Erased::of_async(Takes::Message, |intake| {
+            Function::Each(Arc::new(move |message, context| {
                 Box::pin(intake.run(&self, message, context))
             }))
         })
@@ -105,8 +131,27 @@ where
     F: Future<Output: Reply<BatchOutcome>> + Send + 'static,
 {
     fn erase(self) -> Erased<T, S> {
-        Erased::new(Shape { is_blocking: false, takes_batches: true }, |intake, _| {
-            Bound::Batches(Box::new(move |batch| Box::pin(intake.run_batch(&self, &batch))))
+        Erased::of_async(Takes::Batch, |intake| {
+            Function::Batches(Arc::new(move |batch| {
+                Box::pin(intake.run_batch(&self, reply::of_batch, &batch))
+            }))
+        })
+    }
+}
+
+impl<T, S, H, F> Handler<T, S, KindPerKey<false>> for H
+where
+    T: Send + 'static,
+    S: Send + Sync + 'static,
+    H: Fn(Vec<T>, KeyCall<S>) -> F + Send + Sync + 'static,
+    F: Future<Output: Reply<Outcome>> + Send + 'static,
+{
+    fn erase(self) -> Erased<T, S> {
+        Erased::of_async(Takes::Key, |intake| {
+            let handler = move |values, batch| self(values, KeyCall::of(batch));
+            Function::Batches(Arc::new(move |batch| {
+                Box::pin(intake.run_batch(&handler, reply::of_key, &batch))
+            }))
         })
     }
 }
@@ -119,12 +164,9 @@ where
     R: Reply<Outcome>,
 {
     fn erase(self) -> Erased<T, S> {
-        Erased::new(Shape { is_blocking: true, takes_batches: false }, |intake, threads| {
-            let call =
-                Arc::new(move |message, context| intake.run_blocking(&self, message, context));
-            Bound::Each(Box::new(move |message, context| {
-                let call = Arc::clone(&call);
-                threads.run(move || call(message, context))
+        Erased::of_blocking(Takes::Message, |intake| {
+            Function::Each(Arc::new(move |message, context| {
+                intake.run_blocking(&self, message, context)
             }))
         })
     }
@@ -138,11 +180,26 @@ where
     R: Reply<BatchOutcome>,
 {
     fn erase(self) -> Erased<T, S> {
-        Erased::new(Shape { is_blocking: true, takes_batches: true }, |intake, threads| {
-            let call = Arc::new(move |batch: AsyncBatch| intake.run_blocking_batch(&self, &batch));
-            Bound::Batches(Box::new(move |batch| {
-                let call = Arc::clone(&call);
-                threads.run(move || call(batch))
+        Erased::of_blocking(Takes::Batch, |intake| {
+            Function::Batches(Arc::new(move |batch| {
+                intake.run_blocking_batch(&self, reply::of_batch, &batch)
+            }))
+        })
+    }
+}
+
+impl<T, S, H, R> Handler<T, S, KindPerKey<true>> for H
+where
+    T: Send + 'static,
+    S: Send + Sync + 'static,
+    H: Fn(Vec<T>, KeyCall<S>) -> R + Send + Sync + 'static,
+    R: Reply<Outcome>,
+{
+    fn erase(self) -> Erased<T, S> {
+        Erased::of_blocking(Takes::Key, |intake| {
+            let handler = move |values, batch| self(values, KeyCall::of(batch));
+            Function::Batches(Arc::new(move |batch| {
+                intake.run_blocking_batch(&handler, reply::of_key, &batch)
             }))
         })
     }

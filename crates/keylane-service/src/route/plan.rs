@@ -1,18 +1,22 @@
 //! Reads the settings of a service's routes, and refuses routes that cannot work together.
 
 use std::collections::BTreeMap;
-use std::num::NonZeroUsize;
+use std::num::{NonZeroU32, NonZeroUsize};
 
-use keylane::{IndependentTopic, Mode};
+use keylane::{Calls, ConsumerBuilder, IndependentTopic, Mode};
 use serde::de::IgnoredAny;
 
-use super::{PerRoute, Shape, topic_routes};
-use crate::field::Field;
-use crate::launch::{OPEN_MAX, SHARDS};
-use crate::options::field;
+use super::handler::Takes;
+use super::policy::{self, Policy};
+use super::{Shape, topic_routes};
+use crate::field::{Field, take_field};
+use crate::per_route::PerRoute;
 use crate::source::Subscription;
 use crate::{Error, Settings};
 
+/// The engine's defaults for `open_max` and `shards`.
+pub(crate) const OPEN_MAX: usize = 1_000;
+pub(crate) const SHARDS: usize = 16;
 /// The default concurrency of an async batch handler. Further batches would only be smaller.
 const OPEN_BATCHES: usize = 128;
 
@@ -23,6 +27,13 @@ pub(crate) struct Declared {
     pub(super) topic: String,
     pub(super) shape: Shape,
     pub(super) defaults: Vec<(&'static str, String)>,
+    pub(super) policy: policy::Defaults,
+}
+
+impl Declared {
+    pub(crate) fn is_blocking(&self) -> bool {
+        self.shape.is_blocking
+    }
 }
 
 /// The names that a table `routes.TOPIC` may have.
@@ -33,14 +44,25 @@ struct Table {
     _key_field: Option<IgnoredAny>,
     #[serde(rename = "key_header")]
     _key_header: Option<IgnoredAny>,
+    #[serde(rename = "call_timeout")]
+    _call_timeout: Option<IgnoredAny>,
+    #[serde(rename = "failure")]
+    _failure: Option<IgnoredAny>,
+    #[serde(rename = "rate_limit")]
+    _rate_limit: Option<IgnoredAny>,
+    #[serde(rename = "group_concurrency")]
+    _group_concurrency: Option<IgnoredAny>,
     concurrency: Option<NonZeroUsize>,
+    restart_on_newer: Option<u8>,
     dead_letter_topic: Option<String>,
     newest_per_key: Option<bool>,
 }
 
 /// One route's parsed settings.
 pub(crate) struct RoutePlan {
+    /// The route without its policy.
     engine: IndependentTopic,
+    policy: Policy,
     /// `None` if the route has the service's key, and `Some(None)` for the message's own key.
     key: Option<Option<Field>>,
     dead_letter_topic: Option<String>,
@@ -112,6 +134,12 @@ impl RoutePlans {
             .require_routes(&settings.get::<Vec<String>>("topic")?.unwrap_or_default(), settings)?;
         let workers =
             plans.0.iter().map(|route| route.engine.workers).fold(0, usize::saturating_add);
+        if settings.get("concurrency_limit")?.is_some_and(|calls: usize| calls > workers) {
+            let problem = format!(
+                "the routes run at most {workers} calls at once; for more, raise a route's concurrency"
+            );
+            return Err(settings.invalid("concurrency_limit", problem));
+        }
         *settings = std::mem::take(settings).set("open_max", workers, ORIGIN);
         if settings.layer("kafka.assign").is_none() {
             let topics = serde_json::json!(plans.topics());
@@ -193,8 +221,13 @@ impl RoutePlans {
         self.iter().any(|route| matches!(route.key, Some(Some(Field::Json(_)))))
     }
 
-    pub(crate) fn for_engine(&self) -> Vec<IndependentTopic> {
-        self.iter().map(|route| route.engine.clone()).collect()
+    /// Returns the routes with their policies. The builder has the service's failure policy.
+    pub(crate) fn for_engine(
+        &self,
+        builder: &ConsumerBuilder,
+        has_sink: bool,
+    ) -> Result<Vec<IndependentTopic>, Error> {
+        self.iter().map(|route| route.policy.apply(&route.engine, builder, has_sink)).collect()
     }
 }
 
@@ -204,23 +237,35 @@ impl RoutePlan {
         table: Option<Table>,
         settings: &mut Settings,
     ) -> Result<Self, Error> {
-        let Shape { is_blocking, takes_batches } = route.shape;
-        let concurrency = table.as_ref().and_then(|table| table.concurrency);
-        let (name, default) = match (is_blocking, takes_batches) {
-            (true, _) => ("shards", SHARDS),
-            (false, true) => ("open_max", OPEN_BATCHES),
-            (false, false) => ("open_max", OPEN_MAX),
+        let Shape { is_blocking, takes } = route.shape;
+        let name = format!("routes.{}", table_name(&route.topic));
+        let policy = Policy::read(route.policy, &name, settings)?;
+        let of_group = policy.group_concurrency().and_then(|calls| calls.try_into().ok());
+        let concurrency = table.as_ref().and_then(|table| table.concurrency).or(of_group);
+        let (name, default) = match takes {
+            _ if is_blocking => ("shards", SHARDS),
+            Takes::Batch => ("open_max", OPEN_BATCHES),
+            Takes::Message | Takes::Key => ("open_max", OPEN_MAX),
         };
-        let common: Option<NonZeroUsize> = settings.get(name)?;
+        let restarts_max = table.as_ref().and_then(|table| table.restart_on_newer).unwrap_or(0);
+        let calls = match takes {
+            Takes::Key => Calls::PerKey { restarts_max },
+            _ if restarts_max > 0 => {
+                let problem = "needs a handler that takes a KeyCall";
+                return Err(settings.invalid(&setting(&route.topic, "restart_on_newer"), problem));
+            }
+            Takes::Message => Calls::Each,
+            Takes::Batch => Calls::Batches,
+        };
+        let workers = concurrency.or(settings.get(name)?).map_or(default, NonZeroUsize::get);
         let engine = IndependentTopic {
-            name: route.topic.clone(),
-            workers: concurrency.or(common).map_or(default, NonZeroUsize::get),
             is_limit_exact: concurrency.is_some() || is_blocking,
-            is_unbatched: !takes_batches,
+            calls,
             is_blocking,
+            ..IndependentTopic::new(&route.topic, workers)
         };
         let prefix = setting(&route.topic, "key");
-        let key = field(settings, &prefix)?;
+        let key = take_field(settings, &prefix)?;
         if matches!(key, Some(Field::Header(_))) && settings.is_off("kafka.headers") {
             let problem = format!("{prefix}_header needs the headers");
             return Err(settings.invalid("kafka.headers", problem));
@@ -229,7 +274,7 @@ impl RoutePlan {
         let key = (key.is_some() || is_off("field") || is_off("header")).then_some(key);
         let newest_per_key = table.as_ref().and_then(|table| table.newest_per_key);
         let dead_letter_topic = table.and_then(|table| table.dead_letter_topic);
-        Ok(Self { engine, key, dead_letter_topic, newest_per_key })
+        Ok(Self { engine, policy, key, dead_letter_topic, newest_per_key })
     }
 
     pub(crate) fn topic(&self) -> &str {
@@ -240,6 +285,11 @@ impl RoutePlan {
         self.engine.workers
     }
 
+    /// Returns the limit on the route's calls in the whole group, with the name of its setting.
+    pub(crate) fn group_concurrency(&self) -> Option<(NonZeroU32, String)> {
+        Some((self.policy.group_concurrency()?, setting(self.topic(), "group_concurrency")))
+    }
+
     /// Returns the location of the route's key, given the service's.
     pub(crate) fn key(&self, common: Option<&Field>) -> Option<Field> {
         self.key.clone().unwrap_or_else(|| common.cloned())
@@ -247,9 +297,13 @@ impl RoutePlan {
 
     /// Describes the handler, as in "async handler, up to 8 calls".
     pub(crate) fn describe(&self) -> String {
-        let IndependentTopic { workers, is_unbatched, is_blocking, .. } = self.engine;
+        let IndependentTopic { workers, calls, is_blocking, .. } = self.engine;
         let kind = if is_blocking { "blocking" } else { "async" };
-        let batch = if is_unbatched { "" } else { " batch" };
-        format!("{kind}{batch} handler, up to {workers} calls")
+        let handler = match calls {
+            Calls::Each => "handler",
+            Calls::Batches => "batch handler",
+            Calls::PerKey { .. } => "handler per key",
+        };
+        format!("{kind} {handler}, up to {workers} calls")
     }
 }

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use keylane::{Consumer, Rate};
+use keylane::{Consumer, ConsumerBuilder, Rate};
 
-use crate::launch::Builder;
 use crate::protocol::{Limit, LimitValue, RateSpec};
 use crate::{Error, Settings};
 
@@ -98,7 +97,7 @@ impl Limits {
 
     /// Sets the limits on a builder, and returns those that were set. A builder cannot remove a
     /// limit, so removals are left out.
-    pub(super) fn prepare(self, builder: Builder) -> (Builder, Self) {
+    pub(super) fn prepare(self, builder: ConsumerBuilder) -> (ConsumerBuilder, Self) {
         let set =
             Self(std::array::from_fn(|slot| self.0[slot].filter(|it| *it != Self::NONE[slot])));
         let builder = set.0.into_iter().flatten().fold(builder, |builder, limit| match limit {

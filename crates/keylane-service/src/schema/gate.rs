@@ -11,15 +11,15 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::time::{Duration, Instant};
 
 use keylane::source::hold_back::translate_reset;
+use keylane::source::wrapper::Wrapper;
 use keylane::source::{FetchLimits, ResetCause, Source, SourceError, SourceEvent};
 use keylane::{Position, QueueId, SeekTo};
 
 use super::SchemaRegistry;
 use super::frame::SchemaId;
 use super::registry::{Compiled, Failure};
-use crate::source::forward_source;
 use lookups::{Lookups, Standing};
-use queue::{Evidence, Queue};
+use queue::{Queue, ReleaseInputs};
 
 mod lookups;
 mod queue;
@@ -129,7 +129,7 @@ impl Gate {
         for (id, gated) in &mut self.queues {
             let topic_known_at = self.known_at.get(id.topic()).copied();
             let (registry, lookups) = (&self.registry, &self.lookups);
-            let evidence = Evidence { registry, lookups, topic_known_at, now };
+            let evidence = ReleaseInputs { registry, lookups, topic_known_at, now };
             if !gated.is_paused_by_engine && gated.queue.first_held().is_some() {
                 let released = gated.queue.release(*id, limits, &evidence);
                 gated.is_draining = released.is_some() && gated.queue.first_held().is_some();
@@ -263,9 +263,18 @@ impl Gate {
     }
 }
 
-#[deny(clippy::missing_trait_methods, reason = "a default would hide the source's own method")]
-impl Source for Gate {
-    fn poll(
+impl Wrapper for Gate {
+    type Inner = dyn Source;
+
+    fn inner(&self) -> &Self::Inner {
+        &*self.source
+    }
+
+    fn inner_mut(&mut self) -> &mut Self::Inner {
+        &mut *self.source
+    }
+
+    fn wrap_poll(
         &mut self,
         limits: FetchLimits,
         wait: Duration,
@@ -279,24 +288,22 @@ impl Source for Gate {
         polled
     }
 
-    fn seek(&mut self, queue: QueueId, to: SeekTo) {
+    fn wrap_seek(&mut self, queue: QueueId, to: SeekTo) {
         self.rewind(queue, if let SeekTo::Position(to) = to { to } else { Position::ZERO });
         self.source.seek(queue, to);
         self.update_pause(queue);
     }
 
-    fn pause(&mut self, queue: QueueId) {
+    fn wrap_pause(&mut self, queue: QueueId) {
         self.set_paused(queue, true);
     }
 
-    fn resume(&mut self, queue: QueueId) {
+    fn wrap_resume(&mut self, queue: QueueId) {
         self.set_paused(queue, false);
     }
 
-    fn release(&mut self, queue: QueueId) {
+    fn wrap_release(&mut self, queue: QueueId) {
         self.forget(queue);
         self.source.release(queue);
     }
-
-    forward_source!(source);
 }

@@ -4,8 +4,9 @@ use std::borrow::Cow;
 
 use keylane::source::Source;
 use keylane::{BoxError, Message};
+use keylane_identity::{IdentityVersion, Record};
 
-use crate::field::{Found, IdentityVersion, Record};
+use crate::field::Found;
 use crate::{Error, Settings};
 
 /// An uninhabited type, so that none of its methods can be called.

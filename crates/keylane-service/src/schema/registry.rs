@@ -9,12 +9,14 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use keylane::source::Source;
 use keylane::{BoxError, Message};
+use keylane_identity::{IdentityVersion, Record};
 use parking_lot::Mutex;
 
+use super::Payload;
 use super::codec::{Codec, Located, Style};
 use super::frame::{Frame, Part, SchemaId};
 use super::gate::Gate;
-use crate::field::{self, Found, IdentityVersion, NotJson, Payload, Record};
+use crate::field::{self, Found, NotJson};
 use crate::{Error, Settings};
 pub(super) use cache::Cache;
 pub(super) use client::{Client, Compiled, Failure};

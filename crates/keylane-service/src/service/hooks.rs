@@ -2,13 +2,10 @@
 
 use std::sync::Arc;
 
-use keylane::{Ack, DeadLetter, DeadLetterSink, Message};
+use keylane::{DeadLetter, Message};
 
 use super::Service;
-use crate::source::Sink;
-
-pub(crate) type Skips = Arc<dyn Fn(&Message) -> bool + Send + Sync>;
-pub(crate) type Amend = Box<dyn Fn(&mut DeadLetter) + Send>;
+use crate::problem::Problem;
 
 impl<T> Service<T> {
     /// Sets the counter of filtered messages, which the status reports separately from other
@@ -19,24 +16,14 @@ impl<T> Service<T> {
         self
     }
 
-    /// Reports each returned text as a problem of the kind `selector`. For the `keylane` command.
+    /// Adds a detector, which returns what is wrong now. It is called about once a second, and for
+    /// each request for the member's health.
     #[doc(hidden)]
-    pub fn watch_selectors(
+    pub fn detect_problems(
         mut self,
-        problems: impl Fn() -> Vec<String> + Send + Sync + 'static,
+        detect: impl Fn() -> Vec<Problem> + Send + Sync + 'static,
     ) -> Self {
-        self.parts.reports.selectors = Some(Box::new(problems));
-        self
-    }
-
-    /// Reports each returned text as a notice of the kind `unused_filter`. For the `keylane`
-    /// command.
-    #[doc(hidden)]
-    pub fn watch_unused_filters(
-        mut self,
-        notices: impl Fn() -> Vec<String> + Send + Sync + 'static,
-    ) -> Self {
-        self.parts.reports.unused_filters = Some(Box::new(notices));
+        self.parts.reports.problems = Some(Box::new(detect));
         self
     }
 
@@ -52,33 +39,5 @@ impl<T> Service<T> {
     pub fn amend_dead_letters(mut self, amend: impl Fn(&mut DeadLetter) + Send + 'static) -> Self {
         self.parts.amend = Some(Box::new(amend));
         self
-    }
-}
-
-/// Wraps a sink so that `amend` sees each letter first.
-pub(crate) fn amended(sink: Sink, amend: Option<Amend>) -> Sink {
-    match amend {
-        Some(amend) => Sink(Box::new(Amended { sink, amend })),
-        None => sink,
-    }
-}
-
-struct Amended {
-    sink: Sink,
-    amend: Amend,
-}
-
-impl DeadLetterSink for Amended {
-    fn send(&mut self, mut letter: DeadLetter, ack: Ack) {
-        (self.amend)(&mut letter);
-        self.sink.send(letter, ack);
-    }
-
-    fn topic(&self) -> Option<&str> {
-        self.sink.topic()
-    }
-
-    fn close(&mut self) {
-        self.sink.close();
     }
 }

@@ -7,8 +7,9 @@ use std::sync::Arc;
 use keylane::Message;
 
 use super::Service;
-use crate::check::Verify;
-use crate::launch::{Concurrency, Launch, Parts};
+use crate::intake::Verify;
+use crate::launch::Launch;
+use crate::plan::{Concurrency, Parts};
 use crate::route::{Bind, Route, dispatch};
 
 /// Builds a service that has a handler per topic; see [`Service::route`].

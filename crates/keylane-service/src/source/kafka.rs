@@ -11,7 +11,7 @@ use keylane::source::TopicClient;
 use keylane::{BoxError, Position, QueueId, SeekTo};
 
 use super::{Broker, LetterTopics, Opened, Properties, Sink, SourceName, Subscription};
-use crate::check::Finding;
+use crate::finding::Finding;
 use crate::settings::Time;
 use crate::{Error, Settings};
 

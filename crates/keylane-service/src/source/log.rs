@@ -9,7 +9,7 @@ use keylane::source::{Source, SourceEvent, TopicClient};
 use keylane::{BoxError, Position, QueueId};
 
 use super::{Broker, LetterTopics, Observed, Opened, Sink, SourceName, Subscription};
-use crate::check::Finding;
+use crate::finding::Finding;
 use crate::settings::Time;
 use crate::{Error, Settings};
 

@@ -2,10 +2,8 @@
 
 use std::time::Duration;
 
+use keylane::source::wrapper::Wrapper;
 use keylane::source::{FetchLimits, Source, SourceError, SourceEvent};
-use keylane::{QueueId, SeekTo};
-
-use super::forward_source;
 
 pub(crate) struct Observed<F> {
     source: Box<dyn Source>,
@@ -19,9 +17,18 @@ impl<F: FnMut(&SourceEvent) + Send> Observed<F> {
     }
 }
 
-#[deny(clippy::missing_trait_methods, reason = "a default would hide the source's own method")]
-impl<F: FnMut(&SourceEvent) + Send> Source for Observed<F> {
-    fn poll(
+impl<F: FnMut(&SourceEvent) + Send> Wrapper for Observed<F> {
+    type Inner = dyn Source;
+
+    fn inner(&self) -> &Self::Inner {
+        &*self.source
+    }
+
+    fn inner_mut(&mut self) -> &mut Self::Inner {
+        &mut *self.source
+    }
+
+    fn wrap_poll(
         &mut self,
         limits: FetchLimits,
         wait: Duration,
@@ -32,22 +39,4 @@ impl<F: FnMut(&SourceEvent) + Send> Source for Observed<F> {
         events[before..].iter().for_each(&mut self.observe);
         polled
     }
-
-    fn seek(&mut self, queue: QueueId, to: SeekTo) {
-        self.source.seek(queue, to);
-    }
-
-    fn pause(&mut self, queue: QueueId) {
-        self.source.pause(queue);
-    }
-
-    fn resume(&mut self, queue: QueueId) {
-        self.source.resume(queue);
-    }
-
-    fn release(&mut self, queue: QueueId) {
-        self.source.release(queue);
-    }
-
-    forward_source!(source);
 }

@@ -11,7 +11,7 @@ use keylane::source::{DefaultOrder, Source, TopicClient};
 use keylane::{BoxError, Position, QueueId};
 
 use super::{Broker, ClientFactory, LetterTopics, Opened, Sink, SourceName, Subscription};
-use crate::check::Finding;
+use crate::finding::Finding;
 use crate::{Error, Settings};
 use table::Table;
 

@@ -39,7 +39,7 @@ pub(crate) struct GroupLimits {
 
 /// The stored value of a `hold/ID` entry.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Held {
+pub(crate) struct HoldEntry {
     pub(crate) tenant_hex: Option<String>,
 }
 
@@ -74,7 +74,7 @@ impl Edit {
     }
 
     /// Holds a tenant, or releases its hold if `held` is `None`.
-    pub(crate) fn hold(tenant_id: &str, held: Option<Held>) -> Self {
+    pub(crate) fn hold(tenant_id: &str, held: Option<HoldEntry>) -> Self {
         Self { name: format!("hold/{tenant_id}"), value: held.map(|it| json!(it)) }
     }
 
@@ -170,7 +170,7 @@ impl Wanted {
 /// Returns the holds among the entries, by tenant id.
 pub(crate) fn holds(entries: &[&Entry]) -> BTreeMap<String, Hold> {
     let hold = |entry: &&Entry| {
-        let name = Held::deserialize(entry.value.as_ref()?)
+        let name = HoldEntry::deserialize(entry.value.as_ref()?)
             .ok()?
             .tenant_hex
             .and_then(|it| from_hex(&it).ok());

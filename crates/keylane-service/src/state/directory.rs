@@ -1,11 +1,12 @@
 //! Reads the members' status reports from the state topic, and sends commands to members through
 //! it.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::time::Duration;
 
 use super::cadence::REPORT_MAX;
 use super::link::Link;
+use super::missing::{self, Lifetime};
 use super::record::Request;
 use super::{controls, millis, now_ms, survey};
 use crate::protocol::{BlockedKey, Command, MemberStatus, Members, Refusal, Reply};
@@ -21,6 +22,8 @@ pub(crate) struct Directory {
     pub(crate) members: Vec<MemberStatus>,
     /// The reports of members that have stopped or gone silent, newest first.
     former: Vec<MemberStatus>,
+    /// The time of the last heartbeat of each former member that has not left the group, by id.
+    lost_ms: HashMap<String, i64>,
 }
 
 impl Directory {
@@ -34,6 +37,13 @@ impl Directory {
                 Some((it.report.clone()?, id.clone(), it.was_seen_since(seen_since_ms), it.seen_ms))
             })
             .collect();
+        let mut lost_ms = HashMap::new();
+        for (id, member) in view.roster.members().filter(|(id, _)| *id != link.id()) {
+            // Without a pulse, it is unknown whether the member has left.
+            if member.seen_ms > 0 && !member.pulse.left && !member.was_seen_since(seen_since_ms) {
+                lost_ms.insert(id.clone(), member.seen_ms);
+            }
+        }
         drop(view);
         reports.sort_by_key(|((_, place), ..)| std::cmp::Reverse(place.offset));
         let (mut members, mut former) = (Vec::from_iter(own), Vec::new());
@@ -46,7 +56,18 @@ impl Directory {
             if responds { members.push(status) } else { former.push(status) }
         }
         members.sort_by(|one, other| one.member.id.cmp(&other.member.id));
-        Self { members, former }
+        Self { members, former, lost_ms }
+    }
+
+    /// Returns the last reports of the [missing] members.
+    pub(crate) fn missing(&self) -> Vec<&MemberStatus> {
+        let all = self.members.iter().chain(&self.former).map(|status| Lifetime {
+            id: &status.member.id,
+            started_ms: status.member.started_ms,
+            lost_ms: self.lost_ms.get(&status.member.id).copied(),
+        });
+        let ids = missing::among(all.collect(), now_ms());
+        self.former.iter().filter(|status| ids.contains(&&*status.member.id)).collect()
     }
 
     /// Returns the members whose settings apply: the live ones, or if there are none, the last one

@@ -8,12 +8,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use keylane::source::wrapper::Wrapper;
 use keylane::source::{
-    Commit, DefaultOrder, FetchLimits, MessageTracer, OutputSink, Preparation, QueueInfo,
-    QueueLocks, Source, SourceError, SourceEvent, SourceInfo, SourceStatus, SourceWaker, Traffic,
-    Transactions,
+    FetchLimits, Preparation, Source, SourceError, SourceEvent, SourceInfo, SourceStatus,
+    SourceWaker,
 };
-use keylane::{Consumer, Message, QueueId, SeekTo};
+use keylane::{Consumer, QueueId, SeekTo};
 use parking_lot::Mutex;
 
 use super::expiry::OffsetCheck;
@@ -131,9 +131,18 @@ impl Gated {
     }
 }
 
-#[deny(clippy::missing_trait_methods, reason = "a default would hide the source's own method")]
-impl Source for Gated {
-    fn poll(
+impl Wrapper for Gated {
+    type Inner = dyn Source;
+
+    fn inner(&self) -> &Self::Inner {
+        &*self.source
+    }
+
+    fn inner_mut(&mut self) -> &mut Self::Inner {
+        &mut *self.source
+    }
+
+    fn wrap_poll(
         &mut self,
         limits: FetchLimits,
         wait: Duration,
@@ -162,15 +171,7 @@ impl Source for Gated {
         polled
     }
 
-    fn commit(&mut self, commit: Commit) {
-        self.source.commit(commit);
-    }
-
-    fn look_up_committed(&mut self, queue: QueueId) {
-        self.source.look_up_committed(queue);
-    }
-
-    fn prepare(&mut self, preparation: &Preparation) {
+    fn wrap_prepare(&mut self, preparation: &Preparation) {
         let mut preparation = preparation.clone();
         preparation.own_topics.extend_from_slice(&self.own_topics);
         let start = preparation.start.unwrap_or_else(|| self.source.info().default_start);
@@ -186,94 +187,26 @@ impl Source for Gated {
         self.source.prepare(&preparation);
     }
 
-    fn settle_start(&mut self, queue: QueueId, start: SeekTo) {
-        self.source.settle_start(queue, start);
-    }
-
-    fn release(&mut self, queue: QueueId) {
+    fn wrap_release(&mut self, queue: QueueId) {
         self.pauses.assigned.remove(&queue);
         self.source.release(queue);
     }
 
-    fn confirm_end(&mut self) -> Result<bool, SourceError> {
+    fn wrap_confirm_end(&mut self) -> Result<bool, SourceError> {
         if self.gate.is_open() { self.source.confirm_end() } else { Ok(false) }
     }
 
-    fn status(&self) -> SourceStatus {
+    fn wrap_status(&self) -> SourceStatus {
         if self.gate.is_open() {
             return self.source.status();
         }
         self.gate.blocking_error.lock().clone().map_or(SourceStatus::Joining, SourceStatus::Trouble)
     }
 
-    fn advice(&self, symptom: keylane::source::advice::Symptom) -> Option<&'static str> {
-        self.source.advice(symptom)
-    }
-
-    fn close(
-        &mut self,
-        timeout: Duration,
-        events: &mut Vec<SourceEvent>,
-    ) -> Result<(), SourceError> {
-        self.source.close(timeout, events)
-    }
-
-    fn seek(&mut self, queue: QueueId, to: SeekTo) {
-        self.source.seek(queue, to);
-    }
-
-    fn pause(&mut self, queue: QueueId) {
-        self.source.pause(queue);
-    }
-
-    fn resume(&mut self, queue: QueueId) {
-        self.source.resume(queue);
-    }
-
-    fn default_order(&self) -> Option<Arc<dyn DefaultOrder>> {
-        self.source.default_order()
-    }
-
-    fn revoke_time(&mut self, wanted: Duration) -> Duration {
-        self.source.revoke_time(wanted)
-    }
-
-    fn waker(&self) -> SourceWaker {
-        self.source.waker()
-    }
-
-    fn recycle(&mut self, emptied: Vec<Message>) {
-        self.source.recycle(emptied);
-    }
-
-    fn traffic(&self) -> Traffic {
-        self.source.traffic()
-    }
-
-    fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
-        self.source.locks()
-    }
-
-    fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
-        self.source.tracer()
-    }
-
-    fn transactions(&mut self) -> Option<&mut dyn Transactions> {
-        self.source.transactions()
-    }
-
-    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
-        self.source.output_sink()
-    }
-
-    fn info(&self) -> SourceInfo {
+    fn wrap_info(&self) -> SourceInfo {
         let mut info = self.source.info();
         info.metadata_option =
             info.metadata_option.map(|option| self.metadata_setting.unwrap_or(option));
         info
-    }
-
-    fn queue_info(&self, queue: QueueId) -> QueueInfo {
-        self.source.queue_info(queue)
     }
 }

@@ -48,6 +48,8 @@ pub(crate) struct Round<'a> {
 /// The demand that a member publishes, and the rates that it applies until the next round.
 #[derive(Debug, Default)]
 pub(crate) struct Pace {
+    /// The fraction of a limit that this member and its peers divide.
+    pub(crate) part: f64,
     pub(crate) demand: Demand,
     pub(crate) tenant_demands: BTreeMap<String, Demand>,
     pub(crate) total: Option<f64>,
@@ -109,7 +111,7 @@ impl Pacer {
     pub(crate) fn finish_round(&mut self, limits: GroupLimits, round: &Round<'_>) -> Pace {
         let part = self.part_of_limit(round);
         let peers = round.peers.unwrap_or_default();
-        let mut pace = Pace::default();
+        let mut pace = Pace { part, ..Pace::default() };
         let unlimited = Share::at(f64::INFINITY);
         pace.demand = self.total.unwrap_or(unlimited).demand(round.total, round.seconds);
         self.total = limits.total.map(|limit| {

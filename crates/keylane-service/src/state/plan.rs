@@ -12,7 +12,7 @@ use super::letters::Tally;
 use super::link::{self, Link};
 use super::survey::Survey;
 use super::{Clients, Location};
-use crate::check::Finding;
+use crate::finding::Finding;
 use crate::protocol::{GroupLimit, RateSpec};
 use crate::settings::Time;
 use crate::source::{Broker, Handover, Sink, Subscription};

@@ -14,6 +14,7 @@ use serde_json::value::RawValue;
 use super::entries::Entry;
 use super::history::Sample;
 use super::shares::Demand;
+use super::slots::Claim;
 
 const VERSION: u64 = 1;
 /// The maximum size of a record, which is below Kafka's default limit of 1 MiB.
@@ -81,6 +82,9 @@ pub(crate) struct Pulse {
     pub(crate) demand: Demand,
     /// The demand of each tenant, by [tenant id](super::holds::tenant_id).
     pub(crate) tenants: BTreeMap<String, Demand>,
+    /// The claims on the group's concurrent calls, by route. The service's own limit has no name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) calls: BTreeMap<String, Claim>,
 }
 
 /// A member's status. It is large, so it is kept as raw JSON and parsed on demand.
@@ -240,6 +244,25 @@ mod tests {
         let status: crate::protocol::MemberStatus = serde_json::from_value(stored.clone()).unwrap();
         assert_eq!(serde_json::json!(status.routes), stored["routes"]);
         assert!(status.routes[0].other.is_empty(), "{:?}", status.routes);
+    }
+
+    #[test]
+    fn a_stored_pulse_keeps_its_claims_and_a_stored_report_its_waits() {
+        let sample = include_str!("../../tests/samples/0.3.0-state-topic.jsonl");
+        let (pulse, report) = sample.split_once('\n').unwrap();
+        let (record, id) = Record::decode(pulse.as_bytes(), "notify").unwrap();
+        let written: Value = serde_json::from_slice(&record.encode("notify", &id)).unwrap();
+        assert_eq!(written, serde_json::from_str::<Value>(pulse).unwrap());
+
+        let Ok((Record::Report(report), _)) = Record::decode(report.as_bytes(), "notify") else {
+            panic!("the second sample is a report");
+        };
+        let stored: Value = serde_json::from_str(report.status.get()).unwrap();
+        let status: crate::protocol::MemberStatus = serde_json::from_value(stored.clone()).unwrap();
+        assert_eq!(serde_json::json!(status.blocked), stored["blocked"]);
+        assert_eq!(serde_json::json!(status.blocked_by), stored["blocked_by"]);
+        let unknown = [&status.blocked.unwrap()[0].other, &status.blocked_by[0].other];
+        assert!(unknown.iter().all(|fields| fields.is_empty()), "{unknown:?}");
     }
 
     #[test]

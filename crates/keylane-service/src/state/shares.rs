@@ -20,8 +20,20 @@ pub(crate) struct Demand {
     pub(crate) hungry: bool,
 }
 
-/// Returns each member's share of the limit. The shares are max-min fair: members with a small
-/// demand get all that they want, and the remainder is divided evenly among the other members.
+/// Returns max-min fair shares, and what is left of the limit: members with a small demand get all
+/// that they want, and the remainder is divided evenly among the other members.
+pub(super) fn max_min(limit: f64, wants: &[f64]) -> (Vec<f64>, f64) {
+    let mut order: Vec<_> = wants.iter().copied().enumerate().collect();
+    order.sort_by(|(_, one), (_, other)| one.total_cmp(other));
+    let (mut shares, mut left) = (vec![0.0; wants.len()], limit);
+    for (served, &(member, wanted)) in order.iter().enumerate() {
+        shares[member] = wanted.min(left / (wants.len() - served) as f64);
+        left = (left - shares[member]).max(0.0);
+    }
+    (shares, left)
+}
+
+/// Returns each member's share of the limit: its [max-min fair](max_min) one, with room to grow.
 pub(crate) fn divide(limit: f64, demands: &[Demand]) -> Vec<f64> {
     let even = limit / demands.len() as f64;
     // The real demand of a member that has used up its share is unknown. Doubling its share in each
@@ -30,13 +42,7 @@ pub(crate) fn divide(limit: f64, demands: &[Demand]) -> Vec<f64> {
         let used = demand.used.clamp(0.0, limit);
         if demand.hungry { (2.0 * used).max(even / 2.0) } else { used }
     };
-    let mut order: Vec<_> = demands.iter().map(want).enumerate().collect();
-    order.sort_by(|(_, one), (_, other)| one.total_cmp(other));
-    let (mut shares, mut left) = (vec![0.0; demands.len()], limit);
-    for (served, &(member, wanted)) in order.iter().enumerate() {
-        shares[member] = wanted.min(left / (demands.len() - served) as f64);
-        left = (left - shares[member]).max(0.0);
-    }
+    let (mut shares, left) = max_min(limit, &demands.iter().map(want).collect::<Vec<_>>());
     let hungry = demands.iter().filter(|demand| demand.hungry).count();
     for (share, demand) in shares.iter_mut().zip(demands) {
         if demand.hungry {

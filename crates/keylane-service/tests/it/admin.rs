@@ -311,7 +311,9 @@ fn a_change_needs_a_token_or_the_clients_address() {
     };
     let refused = pause(member.0.admin().clone());
     assert_eq!((refused.status, member.metrics().paused), (403, false));
-    assert!(refused.text.contains("Admin::token") && refused.text.contains("with_connect_info"));
+    assert!(
+        refused.text.contains("set admin.token") && refused.text.contains("clients' addresses")
+    );
     assert_eq!(pause(member.0.admin().clone().token("t")).status, 204);
     member.stop();
 }

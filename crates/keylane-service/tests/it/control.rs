@@ -188,7 +188,7 @@ fn every_kind_of_problem_has_a_remedy_and_an_alert_or_a_reason_for_none() {
     let of_engine = code.split_once("fn is_error").unwrap().1.split_once('}').unwrap().0;
     let is_notice = |kind: &str| {
         let mut variants = of_engine.split(|it: char| !it.is_alphabetic());
-        kind == "unused_filter"
+        ["rule_warning", "unused_filter"].contains(&kind)
             || variants.any(|it| it.eq_ignore_ascii_case(&kind.replace('_', "")))
     };
     let listed = page.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next());
@@ -205,7 +205,8 @@ fn every_kind_of_problem_has_a_remedy_and_an_alert_or_a_reason_for_none() {
     until("the export", || member.probe("/metrics").1.contains(r#"busy_ratio{consumer="kinds""#));
     let (_, metrics) = member.probe("/metrics");
     let exported = metrics.lines().filter_map(|line| line.strip_prefix(prefix)?.split('"').next());
-    let mut kinds: BTreeSet<_> = exported.chain(["stopped", "no_owner"]).collect();
+    let mut kinds: BTreeSet<_> =
+        exported.chain(["stopped", "no_owner", "member_missing"]).collect();
     for row in page.lines().filter(|line| line.starts_with("| `")) {
         let cells: Vec<_> = row.split('|').map(|cell| cell.trim_matches([' ', '`'])).collect();
         let ["", kind, severity, _, remedy, alert, ""] = cells[..] else { panic!("{row}") };

@@ -12,6 +12,7 @@ mod fixture;
 mod handlers;
 mod keys;
 mod newest;
+mod problems;
 mod process;
 mod reference;
 mod released;

@@ -20,6 +20,8 @@ use serde_json::{Value, json};
 use crate::fixture::{Member, RUNTIME, settings, try_start};
 
 mod outages;
+mod per_key;
+mod policies;
 mod releases;
 
 /// The scripted topics `balance` and `orders`, with one queue each.

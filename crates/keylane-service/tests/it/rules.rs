@@ -266,10 +266,11 @@ fn a_file_that_an_earlier_release_creates_anew_drops_rules_only_without_its_firs
 #[test]
 #[ignore = "long: cargo xtask ci --only scenarios"]
 fn the_file_has_a_size_limit_that_no_change_can_exceed() {
-    let file = RulesFile::new(&format!("#{}\n", " ".repeat((8 << 20) - 2)));
+    let file = RulesFile::new(&format!("#{}\n", "x".repeat((8 << 20) - 2)));
     let member = file.start(&Topic::new());
     let response = member.post("/rules/add", json!({ "key": "a", "action": "pause" })).json();
-    assert!(response["durable"] == false && response["why"].to_string().contains("limit of 8 MiB"));
+    assert_eq!(response["durable"], false, "{response}");
+    assert!(response["why"].to_string().contains("limit of 8 MiB"), "{response}");
     member.stop();
     file.write(&format!("{}\n", file.text()));
     let refused = try_start(file.launch(&Topic::new(), &[])).unwrap_err();
@@ -330,7 +331,7 @@ fn a_stored_concurrency_limit_is_capped_at_the_members_workers() {
         assert_eq!(status["limits"]["concurrency"], 16);
         assert_eq!(status["stored_limits"], json!({ "concurrency_limit": 30 }));
         let warning = status["warnings"][0].as_str().unwrap();
-        assert!(warning.contains("rules.toml is capped") && warning.ends_with("16"), "{warning}");
+        assert!(warning.contains("rules.toml is capped at 16,"), "{warning}");
         assert_eq!(
             member.post("/limit", json!({ "concurrency_limit": 17 })).summary(),
             "400 invalid"

@@ -261,7 +261,7 @@ fn rocketmq_credentials_follow_their_files() {
     // Closes each connection after its first request, so that the member keeps trying.
     std::thread::spawn(move || {
         for stream in broker.incoming() {
-            let frame = keylane_harness::faults::read_frame(stream.unwrap()).unwrap_or_default();
+            let frame = keylane_harness::frames::read_frame(stream.unwrap()).unwrap_or_default();
             if sender.send(frame.escape_ascii().to_string()).is_err() {
                 return;
             }

@@ -4,8 +4,10 @@ mod broker;
 mod commands;
 mod expiry;
 mod faults;
+mod group_calls;
 mod network;
 mod released;
+mod warnings;
 mod whole;
 
 use std::time::{Duration, Instant};

@@ -62,7 +62,7 @@ fn one_member_shows_and_resolves_an_incident_of_another_among_fifty() {
     other.start_incident();
     let long = format!("unknown/{}/orders/4711", "w".repeat(400));
     other.send([long].into_iter());
-    sign_in(browser, &viewer);
+    sign_in(browser, &viewer.url());
     browser.until("text('#members .count') == '50' && text('#partitions .count') == '1,004'");
     browser.until_text("#problems", "partitions without an owner: 3");
     browser.until_text("#member", "mixed versions: 0.1.0, ");

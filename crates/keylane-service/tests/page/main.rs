@@ -3,23 +3,29 @@
 //! `cargo xtask ci --only browser` runs it, and leaves screenshots in `target/tmp/status-page`.
 #![expect(clippy::unwrap_used, reason = "tests")]
 
+mod blocked;
 mod browser;
+mod cluster;
+mod dialogs;
 mod dispatcher;
 mod group;
+mod outages;
 
 use keylane_service::keylane::{Effect, Rule, Subject};
+use keylane_testkit::wait;
 use serde_json::json;
 
 use browser::Browser;
+use cluster::{Cluster, STATE_TOPIC};
 use dispatcher::{Dispatcher, TOKEN};
 
 const DESKTOP: (u32, u32) = (1_280, 890);
 const PHONE: (u32, u32) = (390, 844);
 const TENANTS: (&str, &str) = ("tenant_field", "/customer");
 
-fn sign_in(browser: &mut Browser, dispatcher: &Dispatcher) {
+fn sign_in(browser: &mut Browser, url: &str) {
     browser.emulate(DESKTOP, "light");
-    browser.call("Page.navigate", json!({"url": dispatcher.url()}));
+    browser.call("Page.navigate", json!({ "url": url }));
     for (hint, token) in [("requires its admin token", "wrong"), ("rejected", TOKEN)] {
         browser.until_text("#login", hint);
         browser.fill("#token", token);
@@ -62,6 +68,20 @@ fn choose(browser: &mut Browser, label: &str) {
     (0..index.as_u64().expect(label)).for_each(|_| browser.press("ArrowDown"));
 }
 
+/// Selects the option whose text starts with `label`.
+fn select(browser: &mut Browser, selector: &str, label: &str) {
+    let is_selected = browser.eval(&format!(
+        "const list = $({}); \
+         list.selectedIndex = [...list.options].findIndex(({{ text }}) => text.startsWith({})); \
+         list.dispatchEvent(new Event('input', {{ bubbles: true }})); \
+         list.selectedIndex >= 0",
+        json!(selector),
+        json!(label)
+    ));
+    assert_eq!(is_selected, true, "{selector} has no option {label}");
+}
+
+#[track_caller]
 fn confirm(browser: &mut Browser, toast: &str) {
     browser.activate("#confirm");
     browser.until("!$('#dialog').open");
@@ -74,7 +94,7 @@ fn an_incident_is_seen_and_resolved_with_the_keyboard() {
     let browser = &mut Browser::start();
     let mut dispatcher = Dispatcher::start(6, &[TENANTS, ("call_timeout", "10s")]);
     dispatcher.start_traffic();
-    sign_in(browser, &dispatcher);
+    sign_in(browser, &dispatcher.url());
     let total = |count| format!("parseInt(text('#note-throughput').replace(',', '')) >= {count}");
     browser.until_text("#state", "Healthy");
     browser.until(&total(7_000));
@@ -142,7 +162,7 @@ fn keys_tenants_and_errors_stay_text() {
     let markup = "<img src=x onerror=alert(1)>unknown\u{202e}\u{1b}";
     let long = format!("unknown-{}", "W".repeat(1_000));
     dispatcher.send([markup.to_owned(), long.clone()].into_iter());
-    sign_in(browser, &dispatcher);
+    sign_in(browser, &dispatcher.url());
     let shown = r"<img src=x onerror=alert(1)>unknown\u{202e}\u{1b}";
     browser.until_text("#blocked", &format!("no route to {shown}"));
     browser.until_text("#tenants", shown);
@@ -176,7 +196,7 @@ fn a_thousand_partitions_and_a_hundred_thousand_blocked_keys_stay_usable() {
     ];
     let dispatcher = Dispatcher::start(1_000, &settings);
     dispatcher.send((0..100_000).map(|n| format!("unknown-{n}")));
-    sign_in(browser, &dispatcher);
+    sign_in(browser, &dispatcher.url());
     browser.until_text("#note-failed", "100K in total");
     browser.until_text("#partitions .pager", "1–10 of 1,000");
     let elements = browser.eval("$$('*').length").as_u64().unwrap();
@@ -202,7 +222,7 @@ fn a_thousand_partitions_and_a_hundred_thousand_blocked_keys_stay_usable() {
     browser.press("Enter");
     choose(browser, "Skip the");
     confirm(browser, "Skip");
-    browser.until_text("#blocked", "This key is not blocked");
+    browser.until_text("#blocked", "No blocked key has this part");
     browser.until_text("#note-dead", "1 skipped");
 }
 
@@ -214,7 +234,7 @@ fn two_incidents_are_told_apart_by_their_causes() {
     dispatcher.send((0..50).map(|n| format!("unknown-{n}")));
     dispatcher.start_traffic();
     dispatcher.start_incident();
-    sign_in(browser, &dispatcher);
+    sign_in(browser, &dispatcher.url());
     for text in ["no route", "503 Service Unavailable"] {
         browser.until_text("#causes", text);
         browser.until_text("#problems", text);

@@ -4,7 +4,7 @@ mod atomics;
 mod locks;
 
 pub(crate) use atomics::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
-pub(crate) use locks::{Mutex, MutexGuard, Receiver, Sender, bounded};
+pub(crate) use locks::{Mutex, MutexGuard, Receiver, Sender, unbounded};
 
 /// Parks a thread. A lost wake-up shows as a deadlock, or as an endless loop of the polling thread.
 #[derive(Default)]

@@ -7,6 +7,7 @@ use super::service::Model;
 use super::setup::{Ran, Setup};
 use super::{Check, Figure, MS, SECOND};
 use crate::config::Adaptive;
+use crate::config::Setting;
 use crate::rig::Capacity::{self, Collapsing, Pool, Rate, Resized};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -68,7 +69,7 @@ pub(super) fn checks() -> Vec<Check> {
     let slow_group = |stagger| {
         let model = Model { factors: &[(0, 40)], ..pool(128) };
         let mut setup = Setup { consumers: 8, stagger, seconds: 900, ..of(model) };
-        (setup.key, setup.config.in_flight_max) = (|offset| offset, 1_200);
+        (setup.key, setup.config.in_flight_max) = (|offset| offset, Setting::Default(1_200));
         setup.config.flow.concurrency_limit = Some(512);
         setup.config.flow.call_timeout = Some(TIMEOUT);
         setup
@@ -112,7 +113,8 @@ pub(super) fn saturation_checks() -> Vec<Check> {
             for (consumers, stagger) in [(1, 0), (16, 0), (16, 10 * millis)] {
                 let (model, stagger) = (Model { factors, ..Model::of(capacity) }, stagger * MS);
                 let mut setup = Setup { consumers, stagger, seconds, ..Setup::new(model) };
-                (setup.key, setup.config.in_flight_max) = (|offset| offset, 1_200);
+                (setup.key, setup.config.in_flight_max) =
+                    (|offset| offset, Setting::Default(1_200));
                 setup.config.flow.concurrency_limit = Some(512);
                 setup.config.flow.call_timeout = Some(TIMEOUT);
                 let name =

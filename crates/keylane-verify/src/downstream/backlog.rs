@@ -5,14 +5,16 @@ use std::time::Duration;
 
 use keylane_harness::workload::{Keys, mix};
 
-use self::case::Case;
+use self::case::{Case, Faults};
 use self::topic::Record;
 use super::{Check, Figure, MS};
 use crate::config::{Config, Rate, Tenants};
 use crate::rig::Kind;
 
 mod case;
+pub(super) mod per_key;
 mod topic;
+pub(super) mod waiting;
 
 /// The lowest key of live messages, which arrive after the start. Messages of the backlog have
 /// lower keys.
@@ -34,7 +36,7 @@ pub(super) fn checks() -> Vec<Check> {
 
 /// Creates a 30 s case with default options, four queues, and Kafka's limit on commit metadata.
 fn backlog(kind: Kind, keys: &Keys, messages: u64, per_call: Duration) -> Case {
-    let record = |nth| Record { key: keys.pick(mix(&[nth])), at: Duration::ZERO };
+    let record = |nth| Record::new(keys.pick(mix(&[nth])), Duration::ZERO);
     Case {
         config: Config::default(),
         kind,
@@ -43,6 +45,8 @@ fn backlog(kind: Kind, keys: &Keys, messages: u64, per_call: Duration) -> Case {
         metadata_max: 4_096,
         per_call,
         per_message: Duration::ZERO,
+        percents: &[95, 100, 105],
+        faults: Faults::default(),
         seconds: 30,
         hands_over: false,
     }
@@ -50,9 +54,8 @@ fn backlog(kind: Kind, keys: &Keys, messages: u64, per_call: Duration) -> Case {
 
 /// Moves the backlog to one of eight queues, and gives the others ten messages per second.
 fn beside_live_queues(mut case: Case) -> Case {
-    case.records.iter_mut().for_each(|record| record.key *= 8);
-    let live =
-        |nth: u32| Record { key: LIVE + u64::from(8 * nth + 1 + nth % 7), at: 100 * nth * MS };
+    case.records.iter_mut().for_each(|record| *record = Record::new(record.key * 8, record.at));
+    let live = |nth: u32| Record::new(LIVE + u64::from(8 * nth + 1 + nth % 7), 100 * nth * MS);
     case.records.extend((1..300).map(live));
     Case { queues: 8, ..case }
 }
@@ -80,7 +83,7 @@ fn orderly_per_message(seed: u64) -> Vec<Figure> {
         let ran = beside_live_queues(case).run(seed);
         [
             Figure::at_least("msg/s", ran.per_second(), 152.0),
-            Figure::at_most("live wait", ran.live_wait.as_secs_f64(), 3.0),
+            Figure::at_most("live wait", ran.live_wait(100).as_secs_f64(), 3.0),
             Figure::exactly("repeats", ran.repeats.into(), 0),
         ]
     };
@@ -97,7 +100,11 @@ fn rate_limit(seed: u64) -> Vec<Figure> {
         let ran = beside_live_queues(case).run(seed);
         [
             Figure::at_least("msg/s", ran.per_second(), 98.0),
-            Figure::at_most("live wait", (ran.live_wait.saturating_sub(call)).as_secs_f64(), 3.0),
+            Figure::at_most(
+                "live wait",
+                (ran.live_wait(100).saturating_sub(call)).as_secs_f64(),
+                3.0,
+            ),
         ]
     };
     [(Kind::AsyncEach, 20 * MS), (Kind::AsyncEach, 5_000 * MS), (Kind::Batches, 20 * MS)]
@@ -116,7 +123,7 @@ fn low_rate_limit(seed: u64) -> Vec<Figure> {
     let ran = case.run(seed);
     vec![
         Figure::at_least("msg/s", ran.per_second(), 1.96),
-        Figure::at_most("live wait", ran.live_wait.as_secs_f64(), 3.0),
+        Figure::at_most("live wait", ran.live_wait(100).as_secs_f64(), 3.0),
     ]
 }
 
@@ -160,9 +167,9 @@ fn zipf_tenants(seed: u64) -> Vec<Figure> {
 fn quiet_tenant(seed: u64) -> Vec<Figure> {
     let wait = |floods| {
         let mut case = with_tenants(&Keys::uniform(10_000), floods, 20_000);
-        let live = |nth: u32| Record { key: LIVE + u64::from(nth), at: 1_010 * nth * MS };
+        let live = |nth: u32| Record::new(LIVE + u64::from(nth), 1_010 * nth * MS);
         case.records.extend((1..30).map(live));
-        case.run(seed).live_wait.as_secs_f64()
+        case.run(seed).live_wait(100).as_secs_f64()
     };
     vec![
         Figure::at_most("wait behind 1 flood", wait(1), 0.1),

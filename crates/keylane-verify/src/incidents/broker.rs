@@ -5,10 +5,10 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use keylane_source::wrapper::{EmptySource, Wrapper};
 use keylane_source::{
-    Commit, Committed, DefaultOrder, EndOffset, Fetch, FetchLimits, MessageTracer, OutputSink,
-    Position, QueueId, QueueInfo, QueueLocks, SeekTo, Source, SourceError, SourceEvent, SourceInfo,
-    SourceStatus, SourceWaker, Traffic, Transactions,
+    Commit, Committed, EndOffset, Fetch, FetchLimits, Position, QueueId, SeekTo, SourceError,
+    SourceEvent, SourceInfo,
 };
 use parking_lot::Mutex;
 
@@ -60,6 +60,7 @@ pub(super) struct Connection {
     commits: VecDeque<(Duration, Commit)>,
     heartbeat_at: Duration,
     rebalance_at: Option<Duration>,
+    empty: EmptySource,
 }
 
 impl Connection {
@@ -85,6 +86,7 @@ impl Connection {
             commits: VecDeque::new(),
             heartbeat_at: Duration::ZERO,
             rebalance_at: scenario.rebalance_every,
+            empty: EmptySource,
         };
         let assigned = |queue| SourceEvent::assigned(queue, connection.committed(queue));
         connection.events = connection.queues().map(assigned).collect();
@@ -199,10 +201,18 @@ fn index(offset: u64) -> usize {
     usize::try_from(offset).expect("few messages")
 }
 
-impl Source for Connection {
-    fn prepare(&mut self, _: &keylane_source::Preparation) {}
+impl Wrapper for Connection {
+    type Inner = EmptySource;
 
-    fn poll(
+    fn inner(&self) -> &EmptySource {
+        &self.empty
+    }
+
+    fn inner_mut(&mut self) -> &mut EmptySource {
+        &mut self.empty
+    }
+
+    fn wrap_poll(
         &mut self,
         limits: FetchLimits,
         _: Duration,
@@ -227,32 +237,32 @@ impl Source for Connection {
         Ok(())
     }
 
-    fn seek(&mut self, queue: QueueId, to: SeekTo) {
+    fn wrap_seek(&mut self, queue: QueueId, to: SeekTo) {
         self.cursor(queue).next = Some(match to {
             SeekTo::Position(position) => index(position.get()),
             _ => 0,
         });
     }
 
-    fn pause(&mut self, queue: QueueId) {
+    fn wrap_pause(&mut self, queue: QueueId) {
         self.cursor(queue).is_paused = true;
     }
 
-    fn resume(&mut self, queue: QueueId) {
+    fn wrap_resume(&mut self, queue: QueueId) {
         self.cursor(queue).is_paused = false;
     }
 
-    fn commit(&mut self, commit: Commit) {
+    fn wrap_commit(&mut self, commit: Commit) {
         let now = self.world.0.lock().now;
         self.commits
             .push_back((self.end_of_rebalance(now).unwrap_or(now) + COMMIT_LATENCY, commit));
     }
 
-    fn look_up_committed(&mut self, queue: QueueId) {
+    fn wrap_look_up_committed(&mut self, queue: QueueId) {
         self.events.push(SourceEvent::looked_up(queue, self.committed(queue)));
     }
 
-    fn release(&mut self, queue: QueueId) {
+    fn wrap_release(&mut self, queue: QueueId) {
         let returns = self.rebalance_at.is_some();
         if returns {
             self.events.push(SourceEvent::assigned(queue, self.committed(queue)));
@@ -262,61 +272,13 @@ impl Source for Connection {
         cursor.next = None;
     }
 
-    fn waker(&self) -> SourceWaker {
-        SourceWaker::new(|| ())
-    }
-
-    fn close(&mut self, _: Duration, _: &mut Vec<SourceEvent>) -> Result<(), SourceError> {
-        Ok(())
-    }
-
-    fn info(&self) -> SourceInfo {
+    fn wrap_info(&self) -> SourceInfo {
         let mut info = SourceInfo::default();
         info.metadata_max = if self.scenario.has_metadata { METADATA_MAX } else { 0 };
         info
     }
 
-    fn queue_info(&self, _: QueueId) -> QueueInfo {
-        QueueInfo::default()
-    }
-
-    fn settle_start(&mut self, queue: QueueId, _: SeekTo) {
-        self.look_up_committed(queue);
-    }
-
-    fn default_order(&self) -> Option<Arc<dyn DefaultOrder>> {
-        None
-    }
-
-    fn confirm_end(&mut self) -> Result<bool, SourceError> {
-        Ok(true)
-    }
-
-    fn status(&self) -> SourceStatus {
-        SourceStatus::Working
-    }
-
-    fn revoke_time(&mut self, wanted: Duration) -> Duration {
-        wanted
-    }
-
-    fn traffic(&self) -> Traffic {
-        Traffic::default()
-    }
-
-    fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
-        None
-    }
-
-    fn transactions(&mut self) -> Option<&mut dyn Transactions> {
-        None
-    }
-
-    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
-        None
-    }
-
-    fn tracer(&self) -> Option<Arc<dyn MessageTracer>> {
-        None
+    fn wrap_settle_start(&mut self, queue: QueueId, _: SeekTo) {
+        self.wrap_look_up_committed(queue);
     }
 }

@@ -313,13 +313,7 @@ fn one_topic_is_unavailable() -> Scenario {
 /// As [`with_topic_outage`], in a service that has a route for each topic.
 fn with_route_outage(what: What) -> Scenario {
     let options = |config: &mut Config| {
-        let route = |name: &str| IndependentTopic {
-            name: name.to_owned(),
-            workers: 100,
-            is_limit_exact: false,
-            is_unbatched: false,
-            is_blocking: false,
-        };
+        let route = |name| IndependentTopic::new(name, 100);
         config.failure.give_up_after = Some(20 * SECOND);
         config.tenants = Some(Tenants::by_topic());
         config.independent_topics = vec![route("incidents"), route("other")];

@@ -7,6 +7,7 @@ use loom::thread;
 
 use super::counts::now;
 use super::source::{ModelSource, Work};
+use crate::config::Setting;
 use crate::config::{Config, Mode};
 use crate::listener::{Factory, IntoListener, listen};
 use crate::outcome::Outcome;
@@ -25,7 +26,7 @@ pub(super) fn config() -> Config {
         channel_capacity: 1,
         batch_max: 1,
         fetch_max: 2,
-        in_flight_max: 1,
+        in_flight_max: Setting::Default(1),
         commit_count: Some(1),
         commit_interval: Duration::from_secs(3_600),
         hasher: Some(Arc::new(|_: &[u8]| 0)),

@@ -13,6 +13,7 @@ use super::consumer::config;
 use super::counts::now;
 use super::source::{ModelSource, Work};
 use crate::config::Config;
+use crate::config::Setting;
 use crate::listener::{Factory, IntoListener, listen};
 use crate::outcome::{BatchOutcome, Outcome};
 use crate::pipeline::execute::thread::ShardThread;
@@ -68,7 +69,7 @@ pub(super) fn ready(
     // not wake the source thread.
     let config = Config {
         channel_capacity: capacity,
-        in_flight_max: capacity,
+        in_flight_max: Setting::Default(capacity),
         commit_count: None,
         ..config()
     };

@@ -14,7 +14,7 @@ use super::endpoint::{CallId, Cost, Endpoint, Reply};
 use super::runtime::Runtime;
 use crate::OrderlyStatus;
 use crate::listener::{Factory, IntoListener, listen};
-use crate::outcome::{BatchHandled, BatchOutcome, Handled};
+use crate::outcome::{BatchHandled, BatchOutcome, Handled, Outcome};
 use crate::stepped::Calls;
 
 /// A listener kind. Queue-locked mode needs an async one here.
@@ -25,6 +25,8 @@ pub(crate) enum Kind {
     AsyncEach,
     AsyncBatches,
     Orderly,
+    PerKey,
+    AsyncPerKey,
 }
 
 /// The simulated application behind the endpoint. It decides each call's cost and result, and keeps
@@ -147,6 +149,17 @@ impl<A: Application> Client<A> {
                 })
                 .into_factory()
             }
+            Kind::PerKey => listen::per_key(move |batch| {
+                self.batch_outcome(batch, self.ended()).map(|_| Outcome::Done)
+            })
+            .into_factory(),
+            Kind::AsyncPerKey => listen::async_per_key_on(runtime, move |batch| {
+                let client = self.clone();
+                async move {
+                    client.batch_outcome(&batch, client.call(&batch).await).map(|_| Outcome::Done)
+                }
+            })
+            .into_factory(),
             Kind::AsyncEach => {
                 let listener = listen::async_each_on(runtime, move |it, _| {
                     let client = self.clone();

@@ -53,7 +53,7 @@ impl Simulation {
             queue.move_offset(begin);
             self.tell_reset(world, slot);
         }
-        let may_have_failed = world.plan.options.out_of_range == OutOfRange::Fail
+        let may_have_failed = world.plan.options.out_of_range == Some(OutOfRange::Fail)
             || world.plan.faults.queue_fails_for_good > 0.0
             || world.plan.faults.letter_refused > 0.0
             // An orderly listener with manual commits may never commit the messages that it has

@@ -126,12 +126,14 @@ async fn on_batch(world: SharedWorld, member: MemberId, batch: AsyncBatch) -> Ba
             let attempt = context.attempt();
             items.push(world.deliver(member, id, (message, context.epoch()), attempt));
         }
+        world.check_one_key(&items);
         let answer = BatchAnswer::draw(world, batch.len());
         let says = answer.says(&items);
         world.trace.line(|| format!("{member:?} future {} {items:?}: {answer:?}", id.0));
         (items.clone(), answer, begin(world, member, id, items, says))
     };
-    let omits = || matches!(answer, BatchAnswer::Done) && is_lost(batch.cancel_reason());
+    let is_done = matches!(answer, BatchAnswer::Done | BatchAnswer::ForAll(Answer::Done, _));
+    let omits = || is_done && is_lost(batch.cancel_reason());
     if (Open { world: world.clone(), member, call }).run(omits).await == Write::Omitted {
         return Ok(BatchOutcome::Done);
     }

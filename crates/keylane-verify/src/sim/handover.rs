@@ -15,6 +15,7 @@ use super::plan::{MS, Plan, SECOND};
 use super::process::Process;
 use super::random::Random;
 use super::world::{Item, World};
+use crate::config::Setting;
 use crate::observer::Event;
 use crate::pipeline::pull::commit::Ahead;
 use crate::pipeline::pull::queues::Queues as EngineQueues;
@@ -78,10 +79,11 @@ impl Plan {
         (self.metadata_max, self.hot_key, self.no_key) = (0, 0.0, 0.0);
         self.faults.moves = self.faults.moves.max(0.3);
         let options = &mut self.options;
-        (options.in_flight_max, options.queue_in_flight_max) = (200, None);
+        (options.in_flight_max, options.queue_in_flight_max) =
+            (options.in_flight_max.with(200), None);
         (options.in_flight_bytes_max, options.fetch_bytes_max) = (1 << 20, 1 << 20);
         (options.shards, options.fetch_max, options.span_max) = (options.shards.max(2), 64, 600);
-        options.revoke_timeout = 5 * SECOND;
+        options.revoke_timeout = options.revoke_timeout.with(5 * SECOND);
         self.patience = (5 * SECOND, 16 * SECOND);
         self
     }
@@ -89,7 +91,9 @@ impl Plan {
     /// Randomly decides whether `revoke_timeout` counts as set by the user. Uses a separate
     /// generator.
     pub(super) fn with_handover(mut self, seed: u64) -> Self {
-        self.options.revoke_is_explicit = Random::new(seed.rotate_left(11)).chance(0.7);
+        if Random::new(seed.rotate_left(11)).chance(0.7) {
+            self.options.revoke_timeout = Setting::Chosen(self.options.revoke_timeout.get());
+        }
         self
     }
 }

@@ -13,6 +13,7 @@ use super::broker::position;
 use super::plan::{MS, Plan};
 use super::random::Random;
 use super::world::{SharedWorld, World};
+use crate::config::Setting;
 use crate::config::{Mode, StartFrom};
 use crate::pipeline::shared::scratch::Disk;
 
@@ -34,8 +35,8 @@ impl Plan {
     pub(super) fn with_isolation(mut self, seed: u64) -> Self {
         let (mut random, options) = (Random::new(seed.rotate_left(51)), &mut self.options);
         let is_drawn = random.chance(0.4);
-        options.has_in_flight_max = !is_drawn;
         if !is_drawn {
+            options.in_flight_max = Setting::Chosen(options.in_flight_max.get());
             return self;
         }
         self.isolation = Isolation {
@@ -48,7 +49,7 @@ impl Plan {
         if options.mode != Mode::KeySharded {
             return self;
         }
-        options.in_flight_max = options.in_flight_max.max(7);
+        options.in_flight_max = Setting::Default(options.in_flight_max.get().max(7));
         options.queue_in_flight_max = None;
         options.in_flight_bytes_max = random.pick(&[20_000, 100_000, 1 << 20]);
         options.spill = random.chance(0.5).then(|| ("".into(), random.pick(&[5_000, 1 << 30])));

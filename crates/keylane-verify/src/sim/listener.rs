@@ -234,6 +234,7 @@ impl BatchListener for SimListener {
             items.push(world.deliver(self.member, id, (message, epoch), attempt));
         }
         self.cache.add(batch);
+        world.check_one_key(&items);
         let answer = BatchAnswer::draw(&mut world, batch.len());
         let says = answer.says(&items).into_iter().map(Some).collect();
         let until = returns_at(&mut world);
@@ -269,6 +270,8 @@ pub(super) enum BatchAnswer {
     DoneFirst(usize),
     FailedAt(usize),
     Each(Vec<Answer>),
+    /// The one result of a call per key, and the number of its messages.
+    ForAll(Answer, usize),
     /// Too few results. Like an index that is `Outside` the batch, this fails the whole batch.
     TooFew(usize),
     Outside(usize),
@@ -279,6 +282,7 @@ impl BatchAnswer {
         let plan = std::sync::Arc::clone(&world.plan);
         let faults = &plan.faults;
         match () {
+            () if plan.is_per_key => Self::ForAll(Answer::draw(world, false), length),
             () if world.is_service_down() => match world.random.index(3) {
                 0 => Self::Whole { panics: false },
                 1 => Self::FailedAt(0),
@@ -322,6 +326,11 @@ impl BatchAnswer {
             Self::Whole { .. } | Self::TooFew(_) | Self::Outside(_) => done_below(0),
             Self::DoneFirst(done) => done_below(*done),
             Self::FailedAt(index) => done_below(*index),
+            Self::ForAll(
+                first @ (Answer::RetryAfter(_) | Answer::TryLater(_) | Answer::Stop),
+                length,
+            ) => Self::Each([vec![*first], vec![Answer::Done; length - 1]].concat()).says(items),
+            Self::ForAll(answer, length) => vec![answer.says().unwrap_or(Said::Failed); *length],
             Self::Each(answers) => {
                 let mut says: Vec<Said> = Vec::with_capacity(items.len());
                 for (index, answer) in answers.iter().enumerate() {
@@ -352,6 +361,7 @@ impl BatchAnswer {
             Self::Each(answers) => {
                 Ok(BatchOutcome::Each(answers.into_iter().map(Answer::handled).collect()))
             }
+            Self::ForAll(answer, length) => crate::for_all(answer.handled(), length),
             Self::TooFew(length) => {
                 Ok(BatchOutcome::Each((0..length).map(|_| Ok(Outcome::Done)).collect()))
             }

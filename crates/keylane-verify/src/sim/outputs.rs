@@ -69,6 +69,12 @@ impl World {
         items: &[Item],
         answer: BatchAnswer,
     ) -> BatchHandled {
+        if let BatchAnswer::ForAll(answer, length) = answer {
+            return crate::for_all(
+                self.produce_output(member, &items[0], answer.handled()),
+                length,
+            );
+        }
         let (says, handled) = (answer.says(items), answer.handled());
         let Ok(BatchOutcome::Each(each)) = handled else { return handled };
         if each.len() != items.len() {

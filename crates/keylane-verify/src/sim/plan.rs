@@ -10,6 +10,7 @@ use keylane_testkit::guarantee;
 
 use super::faults::Faults;
 use super::random::Random;
+use crate::config::Setting;
 use crate::config::{
     Config, Exhausted, FailurePolicy, Mode, NoKey, OutOfRange, Refused, StartFrom,
 };
@@ -38,6 +39,8 @@ pub(super) struct Plan {
     /// The probability that an offset holds no message.
     pub(super) hole: f64,
     pub(super) per_message: bool,
+    /// Whether a batch is the waiting messages of one key.
+    pub(super) is_per_key: bool,
     /// Whether all threads call the same listener, which allows work stealing.
     pub(super) is_shared: bool,
     /// Consecutive processes have different versions of `order_by`.
@@ -128,6 +131,7 @@ impl Plan {
             payload_max: random.pick(&[0, 20, 300]),
             hole: random.pick(&[0.0, 0.0, 0.1, 0.6]),
             per_message,
+            is_per_key: false,
             // Chosen with separate generators, so that the seed's other random choices do not
             // change.
             has_two_orders: false,
@@ -139,7 +143,7 @@ impl Plan {
             lease: draw_lease(seed).filter(|_| locks.is_none()),
             call: (Duration::from_micros(1), random.time(10 * MS / 1_000, 50 * MS)),
             latency: (Duration::from_micros(10), latency),
-            patience: (options.revoke_timeout, options.revoke_timeout * 3 + SECOND),
+            patience: (options.revoke_timeout.get(), options.revoke_timeout.get() * 3 + SECOND),
             faults: Faults::draw(random),
             isolation: super::isolation::Isolation::default(),
             service: super::service::Service::default(),
@@ -172,16 +176,17 @@ impl Plan {
         let Config { span_max, commit_interval, commit_count, start_from, .. } = options;
         let Config { out_of_range, no_key, failure, revoke_timeout, stop_timeout, .. } = options;
         let (isolation, spill, parks) = (self.isolation, &options.spill, options.parks());
+        let restarts = self.is_per_key.then_some(options.restart_on_newer);
         let newest = options.newest_per_key.is_some();
         format!(
             "{mode:?}, {processes} processes, {queues} queues, {messages} messages, \
              faults for {chaos:?}, {isolation:?}, parks {parks}, spill {spill:?}, newest {newest}, \
-             per message {per_message}, shared {is_shared}, orderly {orderly:?}, \
-             sink {has_sink}, routes {routes}, locks {locks:?}, calls \
+             per message {per_message}, per key {restarts:?}, shared {is_shared}, \
+             orderly {orderly:?}, sink {has_sink}, routes {routes}, locks {locks:?}, calls \
              {call:?}, latency {latency:?}, patience {patience:?}\n\
              shards {shards}, slice {slice:?}, channel {channel_capacity}, batch {batch_max}, \
              linger {linger:?}, \
-             fetch {fetch_max}, in flight {in_flight_max} ({in_flight_bytes_max} bytes, queue \
+             fetch {fetch_max}, in flight {in_flight_max:?} ({in_flight_bytes_max} bytes, queue \
              {queue_in_flight_max:?}), span {span_max}, commit {commit_interval:?} \
              {commit_count:?}, start {start_from:?}, out of range {out_of_range:?}, no key \
              {no_key:?}, futures {:?} (ready {}), limits {:?}, metadata {}, transactions {} (every {:?}), output sink {}, outages {}, revoke {revoke_timeout:?}, stop {stop_timeout:?}, {failure:?}\n{faults:?}\n{:?}, service period {:?}, {:?}, {:?}",
@@ -215,7 +220,7 @@ impl Plan {
     /// Returns the scope within which the checkers expect messages to be ordered.
     pub(super) fn scope(&self) -> guarantee::Scope {
         use guarantee::{Lane, NoKey as Spec, Scope};
-        let no_key = match self.options.no_key {
+        let no_key = match self.options.no_key.unwrap_or_default() {
             NoKey::OneLane => Spec::Shared,
             NoKey::ByQueue => Spec::ByQueue,
             NoKey::Spread => Spec::Spread,
@@ -245,7 +250,7 @@ fn draw_options(seed: u64, has_sink: bool, random: &mut Random) -> Config {
         Mode::QueueLocked,
         Mode::Concurrent,
     ]);
-    let no_key = random.pick(&[NoKey::OneLane, NoKey::ByQueue, NoKey::Spread]);
+    let no_key = random.pick(&[None, Some(NoKey::ByQueue), Some(NoKey::Spread)]);
     let in_flight_max = random.pick(&[1, 2, 7, 30, 200, 2_000]);
     let start_from = random.pick(&[
         StartFrom::Earliest,
@@ -262,24 +267,19 @@ fn draw_options(seed: u64, has_sink: bool, random: &mut Random) -> Config {
         linger: random.pick(&[Duration::ZERO, Duration::ZERO, MS, 40 * MS]),
         fetch_max: random.pick(&[1, 3, 20, 64, 512]),
         fetch_bytes_max: random.pick(&[1, 500, 1 << 20]),
-        in_flight_max,
+        in_flight_max: Setting::Default(in_flight_max),
         in_flight_bytes_max: random.pick(&[100, 2_000, 1 << 20, 1 << 20]),
         queue_in_flight_max: random.chance(0.2).then(|| random.index(in_flight_max) + 1),
         span_max: random.pick(&[1, 2, 10, 63, 64, 65, 600, 100_000]),
         commit_interval: random.pick(&[MS, 20 * MS, SECOND, 5 * SECOND]),
         commit_count: random.pick(&[None, None, Some(1), Some(10)]),
         start_from: Some(start_from),
-        out_of_range: random.pick(&[
-            OutOfRange::Earliest,
-            OutOfRange::Earliest,
-            OutOfRange::Latest,
-            OutOfRange::Fail,
-        ]),
+        out_of_range: random.pick(&[None, None, Some(OutOfRange::Latest), Some(OutOfRange::Fail)]),
         // The other modes have no routing keys.
-        no_key: if mode == Mode::KeySharded { no_key } else { NoKey::OneLane },
+        no_key: if mode == Mode::KeySharded { no_key } else { None },
         failure: draw_policy(has_sink, random),
         refused: random.pick(&[Refused::Hold, Refused::Hold, Refused::Skip]),
-        revoke_timeout: random.time(MS, 10 * SECOND),
+        revoke_timeout: Setting::Default(random.time(MS, 10 * SECOND)),
         stop_timeout: random.time(50 * MS, 20 * SECOND),
         stall_after: random.time(10 * MS, 60 * SECOND),
         hide_keys: random.chance(0.2),
@@ -339,6 +339,16 @@ pub(super) fn routed_key(message: &Message) -> Option<Option<Bytes>> {
         (_, Some(key)) => {
             // Drop the last digit. An empty key stays empty, and still counts as a key.
             Some(Some(key.slice(..key.len().saturating_sub(1))))
+        }
+    }
+}
+
+impl<T> Setting<T> {
+    /// Replaces the value, but not whether the user has chosen it.
+    pub(super) fn with(self, value: T) -> Self {
+        match self {
+            Self::Default(_) => Self::Default(value),
+            Self::Chosen(_) => Self::Chosen(value),
         }
     }
 }

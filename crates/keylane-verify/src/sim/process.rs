@@ -104,6 +104,7 @@ impl Process {
         let source = SimSource::new(world.clone(), member);
         let runtime = Runtime::default();
         let factory = listener::factory(world, member, &runtime);
+        let factory = if plan.is_per_key { factory.per_key() } else { factory };
         let (pool, submitted) = unbounded();
         let pool = needs_pool(config.mode)
             .then(|| -> Submit { Arc::new(move |cell| drop(pool.send(cell))) });

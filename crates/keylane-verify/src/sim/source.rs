@@ -283,7 +283,7 @@ impl SimSource {
             if next < known.begin && reading.run == Run::Fetched {
                 // With `OutOfRange::Fail`, the engine does not seek past the gap. Its epoch
                 // continues until the messages already fetched are finished.
-                if plan.options.out_of_range != crate::config::OutOfRange::Fail {
+                if plan.options.out_of_range != Some(crate::config::OutOfRange::Fail) {
                     reading.run = Run::Gap(next);
                 }
                 return Some(SourceEvent::reset(queue, cause));

@@ -14,6 +14,7 @@ use super::plan::{MS, Plan, SECOND};
 use super::process::Process;
 use super::random::Random;
 use super::world::{Item, World};
+use crate::config::Setting;
 use crate::config::{
     CircuitBreaker, Config, Effect, Limits, Mode, Rate, Rule, StartFrom, Subject, Tenants, Until,
 };
@@ -173,7 +174,7 @@ impl Plan {
         let options = &mut self.options;
         options.batch_max = options.batch_max.max(5);
         options.fetch_max = options.fetch_max.max(20);
-        options.in_flight_max = options.in_flight_max.max(30);
+        options.in_flight_max = options.in_flight_max.with(options.in_flight_max.get().max(30));
         let Faults { slow, hang, fail, panic, retry_after, ticket, slow_start, starves, .. } =
             &mut self.faults;
         for fault in [slow, hang, fail, panic, retry_after, ticket, slow_start, starves] {
@@ -189,8 +190,8 @@ impl Plan {
         self.keys = (0..60).map(|n| format!("key-{n}").into()).collect();
         (self.messages, self.queues) = (self.messages.clamp(500, 1_000), self.queues.min(2));
         (self.chaos, self.processes) = (self.chaos.max(5 * SECOND), self.processes.max(2));
-        options.has_in_flight_max = false;
-        (options.in_flight_max, options.queue_in_flight_max) = (options.in_flight_max.max(7), None);
+        options.in_flight_max = Setting::Default(options.in_flight_max.get().max(7));
+        options.queue_in_flight_max = None;
         (options.span_max, options.fetch_max) =
             (options.span_max.max(65), options.fetch_max.max(20));
         (options.fetch_bytes_max, options.start_from) = (1 << 20, Some(StartFrom::Earliest));

@@ -174,7 +174,7 @@ impl World {
         // A loose bound: the budget, plus oversized fetches, including those that a closing queue
         // discards. The audits check the engine's own count exactly.
         let fetch = 4 * super::source::HUGE * options.fetch_max + 5;
-        let limit = 2 * options.in_flight_max + MOST_QUEUES * (fetch + 1) + plan.parked_max();
+        let limit = 2 * options.in_flight_max.get() + MOST_QUEUES * (fetch + 1) + plan.parked_max();
         let watch =
             Watch::new(plan.scope(), (limit * plan.processes) as u64, plan.newest_checker());
         let broker = Broker::new(plan.queues);

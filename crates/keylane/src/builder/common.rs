@@ -22,7 +22,7 @@ impl ConsumerBuilder {
         Self {
             source,
             config,
-            has_shards: false,
+            sizes: super::Sizes::default(),
             open_max: None,
             #[cfg(feature = "signals")]
             stops_on_signal: false,
@@ -44,9 +44,7 @@ impl ConsumerBuilder {
     /// ```
     #[doc(alias("concurrency", "threads", "workers"))]
     pub fn shards(mut self, shards: usize) -> Self {
-        self.config.shards = shards;
-        self.config.derive_defaults();
-        self.has_shards = true;
+        self.sizes.shards = Some(shards);
         self
     }
 
@@ -77,22 +75,16 @@ impl ConsumerBuilder {
             let error = || Error::config("open_max", value, "an async listener");
             *factory.open_max.as_mut().ok_or_else(error)? = open_max.get();
         }
-        if factory.futures.is_some() && !self.has_shards {
-            // With an async listener, shard threads only spawn futures, so one per core is enough.
-            self.config.shards = std::thread::available_parallelism().map_or(1, usize::from);
-            self.config.derive_defaults();
-        }
+        self.sizes.resolve(&mut self.config, Some(&factory));
         self.config.derive_fetch_growth(factory.ceiling(&self.config).calls);
-        if factory.one_lane && !self.config.has_batch_max {
-            // RocketMQ's Java client passes one message, and a ported listener may read only that.
-            self = self.batch_max(1);
-        }
         // An orderly listener may commit only in a later call, for which a barrier would wait forever.
-        if !factory.one_lane {
+        if !factory.is_orderly() {
             self = self.order_tombstones();
         }
+        self.config.is_per_key = factory.is_per_key;
         self.protections.apply(&mut self.config, self.sink.is_some());
-        self.config.check(self.sink.is_some(), factory.one_lane)?;
+        self.config.check(self.sink.is_some(), factory.is_orderly())?;
+        self.config.check_key_calls(self.source.transactions().is_some())?;
         if factory.is_thread_bound {
             self.config.check_own_threads()?;
         }
@@ -121,6 +113,10 @@ impl ConsumerBuilder {
         preparation.start = self.config.start_from.map(Into::into);
         let letters = self.sink.as_ref().and_then(|sink| sink.topic());
         preparation.own_topics.extend(letters.map(str::to_owned));
+        let (sender, receiver) = crossbeam_channel::unbounded();
+        preparation.problems =
+            keylane_source::ProblemReporter::new(move |problem| drop(sender.send(problem)));
+        self.config.source_problems = Some(receiver);
         self.source.prepare(&preparation);
     }
 
@@ -209,6 +205,7 @@ impl ConsumerBuilder {
     /// allowed values.
     pub fn check(&self) -> Result<(), Error> {
         let mut config = self.config.clone();
+        self.sizes.resolve(&mut config, None);
         self.protections.apply(&mut config, self.sink.is_some());
         config.check(self.sink.is_some(), false)
     }
@@ -321,9 +318,7 @@ impl ConsumerBuilder {
     /// ```
     #[doc(alias("batch_size"))]
     pub fn batch_max(mut self, messages: usize) -> Self {
-        self.config.batch_max = messages;
-        self.config.has_batch_max = true;
-        self.config.derive_defaults();
+        self.sizes.batch_max = Some(messages);
         self
     }
 

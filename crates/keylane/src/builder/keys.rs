@@ -62,7 +62,7 @@ impl ConsumerBuilder {
     /// Makes a barrier of each tombstone for which `route_by` finds no key.
     pub(super) fn order_tombstones(self) -> Self {
         // Key advice marks a service's own routing, which comes with its own barriers.
-        if self.config.no_key_is_explicit || self.config.key_advice.is_some() {
+        if self.config.no_key.is_some() || self.config.key_advice.is_some() {
             return self;
         }
         let Some(route_by) = self.config.route_by.clone() else { return self };
@@ -89,7 +89,7 @@ impl ConsumerBuilder {
         let changes = KeyChanges {
             is_rerouted: differs(route_by.as_ref(), new.route_by.as_ref())
                 || differs(order_by.as_ref(), new.order_by.as_ref().map(|(_, order)| order)),
-            expects_keyless: new.no_key_is_explicit
+            expects_keyless: new.no_key.is_some()
                 || differs(barrier.as_ref(), new.barrier.as_ref()),
         };
         (builder, changes)
@@ -147,8 +147,7 @@ impl ConsumerBuilder {
     /// let builder = builder.no_key(NoKey::ByQueue);
     /// ```
     pub fn no_key(mut self, policy: NoKey) -> Self {
-        self.config.no_key = policy;
-        self.config.no_key_is_explicit = true;
+        self.config.no_key = Some(policy);
         self
     }
 
@@ -179,6 +178,18 @@ impl ConsumerBuilder {
     /// be applied in any order and fail independently. Default: `false`.
     pub fn batch_distinct_keys(mut self, enable: bool) -> Self {
         self.config.batch_distinct_keys = enable;
+        self
+    }
+
+    /// Lets a newer message interrupt the running call of its key, at most this many times in a row,
+    /// so that a busy key still finishes. It needs a [listener per key](crate::listen::per_key).
+    /// Default: 0.
+    ///
+    /// A future is dropped, and a blocking call is [cancelled](crate::CancelReason::NewerMessage).
+    /// That costs no attempt, and the next call gets the old and the new messages. A call that is
+    /// full, or retries a failure, is not interrupted.
+    pub fn restart_on_newer(mut self, times: u8) -> Self {
+        self.config.restart_on_newer = times;
         self
     }
 

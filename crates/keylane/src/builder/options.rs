@@ -80,6 +80,7 @@ overrides! {
         batch_max: usize,
         batch_distinct_keys: bool,
         linger: Time,
+        restart_on_newer: u8,
         no_key: NoKey,
         route_threads: usize,
         route_version: u32,
@@ -137,8 +138,30 @@ overrides! {
     }
 }
 
+impl FailureOptions {
+    /// Returns an independent topic's own policy, if it has one: the `options` applied to its
+    /// `policy`, or else to the builder's. For `keylane-service`; not a stable API.
+    pub fn for_topic(
+        options: Option<Self>,
+        policy: Option<FailurePolicy>,
+        builder: &ConsumerBuilder,
+    ) -> Option<FailurePolicy> {
+        let common = builder.config.failure;
+        let mut policy = match options {
+            Some(options) => options.apply(policy.unwrap_or(common)),
+            None => policy?,
+        };
+        // Attempts do not count while the topic's breaker is open, so they need a limit in time too.
+        if policy.gives_up() {
+            policy.give_up_after = policy.give_up_after.or(common.give_up_after);
+        }
+        Some(policy)
+    }
+}
+
 overrides! {
-    struct FailureOptions for FailurePolicy {
+    /// The option `failure`.
+    pub struct FailureOptions for FailurePolicy {
         backoff: BackoffOptions => |policy, options| options.apply(policy),
         jitter: f64,
         attempts_max: u32,
@@ -328,10 +351,10 @@ mod tests {
         let builder = Consumer::builder(Script::new().source()).failure(policy);
         let builder =
             builder.circuit_breaker(breaker.failures(9)).adaptive_concurrency(Adaptive::default());
-        let ConsumerBuilder { mut config, has_shards, protections, .. } =
+        let ConsumerBuilder { mut config, sizes, protections, .. } =
             builder.options(options.unwrap());
         protections.apply(&mut config, false);
-        assert!(!config.has_in_flight_max && !has_shards);
+        assert!(config.in_flight_max.chosen().is_none() && sizes.shards.is_none());
         assert_eq!((format!("{:?}", config.mode), config.span_max), ("QueueLocked".to_owned(), 7));
         assert_eq!(
             (config.linger, config.start_from),

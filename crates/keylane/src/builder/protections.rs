@@ -28,7 +28,7 @@ pub(super) struct Protections {
 
 impl Protections {
     pub(super) fn apply(self, config: &mut Config, has_sink: bool) {
-        let gives_up = config.failure.gives_up();
+        let gives_up = config.failure_policies().any(|policy| policy.gives_up());
         config.flow.circuit_breaker = self.breaker.resolve(gives_up);
         config.flow.dead_letter_budget = self.budget.resolve(gives_up || has_sink);
     }

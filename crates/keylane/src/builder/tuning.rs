@@ -9,6 +9,7 @@ use super::ConsumerBuilder;
 #[cfg(doc)]
 use crate::Consumer;
 use crate::config::OutOfRange;
+use crate::config::Setting;
 
 /// # Commits and rebalances
 impl ConsumerBuilder {
@@ -40,7 +41,7 @@ impl ConsumerBuilder {
     /// lost. In those cases, the default is 10 s.
     #[doc(alias("rebalance"))]
     pub fn revoke_timeout(mut self, timeout: Duration) -> Self {
-        (self.config.revoke_timeout, self.config.revoke_is_explicit) = (timeout, true);
+        self.config.revoke_timeout = Setting::Chosen(timeout);
         self
     }
 
@@ -56,8 +57,7 @@ impl ConsumerBuilder {
     /// [`OutOfRange::Earliest`]. If this is not set and an offset lies beyond the end of its queue,
     /// RocketMQ may resume at the end.
     pub fn out_of_range(mut self, policy: OutOfRange) -> Self {
-        self.config.out_of_range = policy;
-        self.config.out_of_range_is_explicit = true;
+        self.config.out_of_range = Some(policy);
         self
     }
 
@@ -95,7 +95,6 @@ impl ConsumerBuilder {
     /// event [`Held`](crate::Event::Held) identifies a message that still waits.
     pub fn in_flight_bytes_max(mut self, bytes: usize) -> Self {
         self.config.in_flight_bytes_max = bytes;
-        self.config.derive_defaults();
         self
     }
 
@@ -115,9 +114,7 @@ impl ConsumerBuilder {
     /// limit up. `in_flight_bytes_max` bounds those.
     #[doc(alias("backpressure"))]
     pub fn in_flight_max(mut self, messages: usize) -> Self {
-        self.config.in_flight_max = messages;
-        self.config.has_in_flight_max = true;
-        self.config.derive_defaults();
+        self.config.in_flight_max = Setting::Chosen(messages);
         self
     }
 
@@ -155,14 +152,12 @@ impl ConsumerBuilder {
     }
 
     /// Sets how many messages may wait in the channel of one shard. Default: 1,024, or two batches
-    /// as for [`in_flight_max`](Self::in_flight_max); 1 to 1,048,576, and at most 16,777,216 for
-    /// all shards together.
+    /// as for [`in_flight_max`](Self::in_flight_max); 1 to 1,048,576.
     ///
-    /// Messages that do not fit wait outside the channel, so this does not bound memory. The
-    /// channel's own memory, about 120 bytes per message, is allocated at startup. This has no
+    /// Messages that do not fit wait outside the channel, so this does not bound memory. It has no
     /// effect in queue-locked mode, which has no channels.
     pub fn channel_capacity(mut self, messages: usize) -> Self {
-        (self.config.channel_capacity, self.config.has_channel_capacity) = (messages, true);
+        self.sizes.channel_capacity = Some(messages);
         self
     }
 }

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use super::{FailurePolicy, HOUR, MILLISECOND, Shown, within};
+use super::{HOUR, MILLISECOND, Shown, within};
 use crate::error::Error;
 use crate::time::LONGEST;
 
 /// A rate limit in messages per second, enforced by a token bucket.
 ///
-/// Within any `t` seconds, at most `burst + rate × t` messages are admitted. Retries count.
+/// Within any `t` seconds, at most `burst + rate × t` messages are admitted. Retries count. A
+/// [call per key](crate::listen::per_key) can exceed that by its messages, and later calls wait longer.
 ///
 /// ```
 /// let rate = keylane::Rate::per_second(500).burst(20);
@@ -246,7 +247,7 @@ impl FlowConfig {
         self.circuit_breaker.or(self.adaptive.map(|_| CircuitBreaker::default()))
     }
 
-    pub(super) fn check(&self, failure: &FailurePolicy) -> Result<(), Error> {
+    pub(super) fn check(&self, limits_failures: bool) -> Result<(), Error> {
         time_within("call_timeout", self.call_timeout, 24 * HOUR)?;
         if self.expire_tickets && self.call_timeout.is_none() {
             return Err(Error::config("expire_tickets", true, "only together with call_timeout"));
@@ -263,7 +264,7 @@ impl FlowConfig {
         }
         let Some(messages) = self.dead_key_after else { return Ok(()) };
         within("dead_key_after", messages, 1, u32::MAX)?;
-        if !failure.is_limited() {
+        if !limits_failures {
             let value = format!("{messages} with unlimited retries");
             let allowed = "a failure policy with attempts_max or give_up_after";
             return Err(Error::config("dead_key_after", value, allowed));
@@ -285,10 +286,15 @@ impl Ceiling {
         if (1..=calls).contains(&limit) {
             return Ok(());
         }
-        Err(Error::config("concurrency_limit", limit, format!("1..={calls} (the option {option})")))
+        let allowed = format!("1..={calls}; for more, raise the option {option}");
+        Err(Error::config("concurrency_limit", limit, allowed))
     }
 }
 
-fn time_within(option: &'static str, time: Option<Duration>, max: Duration) -> Result<(), Error> {
+pub(super) fn time_within(
+    option: &'static str,
+    time: Option<Duration>,
+    max: Duration,
+) -> Result<(), Error> {
     time.map_or(Ok(()), |time| within(option, Shown(time), Shown(MILLISECOND), Shown(max)))
 }

@@ -40,8 +40,8 @@ pub(crate) struct RoutingCodes {
 impl Config {
     /// Adopts the source's default order, unless the consumer's options replace it.
     ///
-    /// With transactions, commit metadata still lists the messages' own keys. Release 0.1.11 has no
-    /// default order, so it would ignore a list of lanes, and store their outputs again.
+    /// With transactions, commit metadata still lists the messages' own keys. Release 0.2.0 reads
+    /// only that form there, so it would ignore a list of lanes, and store their outputs again.
     pub(crate) fn adopt_default_order(&mut self, source: &mut dyn Source) {
         let order = source.default_order();
         let routes_all = self.route_by.is_some() && self.routed_topics.is_none();
@@ -62,7 +62,7 @@ impl Config {
     fn with_default_order(&self, code: u64) -> u64 {
         let (Some(order), false) = (&self.default_order, self.lists_own_keys) else { return code };
         // An explicit `no_key` takes the messages without a key out of their queue's lane.
-        let seed = u64::from(order.version()) << 1 | u64::from(self.no_key_is_explicit);
+        let seed = u64::from(order.version()) << 1 | u64::from(self.no_key.is_some());
         WITH_DEFAULT_ORDER | xxh3_64_with_seed(&code.to_le_bytes(), seed) >> 24
     }
 
@@ -118,7 +118,7 @@ impl Config {
     }
 
     fn code(&self, order_version: Option<u32>, is_routed: bool) -> Option<u64> {
-        let no_key = match self.no_key {
+        let no_key = match self.no_key.unwrap_or_default() {
             NoKey::OneLane => 0,
             NoKey::ByQueue => 2,
             NoKey::Spread => 4,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use keylane_source::Message;
 
-use super::{CircuitBreaker, Rate, RouteBy, within};
+use super::{CircuitBreaker, FailurePolicy, Rate, RouteBy, within};
 use crate::error::Error;
 use crate::outcome::BoxError;
 
@@ -131,14 +131,24 @@ impl super::Config {
         let inherited = Some(self.flow.breaker().unwrap_or_default());
         let breaker = tenants.limits.circuit_breaker.unwrap_or(inherited);
         let can_stay_open = breaker.is_some_and(|breaker| breaker.open_time_max.is_none());
-        if can_stay_open && self.failure.gives_up() && self.failure.give_up_after.is_none() {
-            return Err(Error::config(
-                "failure.give_up_after",
-                "not set, with tenants and attempts_max",
-                "a duration, because attempts do not count while a tenant's circuit breaker is open",
-            ));
-        }
-        Ok(())
+        let can_block = |policy: &FailurePolicy| {
+            can_stay_open && policy.gives_up() && policy.give_up_after.is_none()
+        };
+        let mut routes = self.independent_topics.iter();
+        let (value, whose) =
+            match routes.find(|route| can_block(route.failure.as_ref().unwrap_or(&self.failure))) {
+                Some(route) => {
+                    (format!("not set, with attempts_max for the route {:?}", route.name), "route")
+                }
+                None if !self.has_independent_topics() && can_block(&self.failure) => {
+                    ("not set, with tenants and attempts_max".to_owned(), "tenant")
+                }
+                None => return Ok(()),
+            };
+        let allowed = format!(
+            "a duration, because attempts do not count while a {whose}'s circuit breaker is open"
+        );
+        Err(Error::config("failure.give_up_after", value, allowed))
     }
 }
 

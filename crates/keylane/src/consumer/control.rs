@@ -4,6 +4,7 @@ use keylane_source::{Offset, QueueId, SeekTo};
 
 use super::Consumer;
 use crate::control::{Action, BlockedKey, ControlError, TenantStatus};
+use crate::metrics::FlowMetrics;
 
 /// # Live control
 ///
@@ -17,6 +18,21 @@ impl Consumer {
     #[doc(alias("stuck_keys"))]
     pub fn blocked_keys(&self, after: Option<(QueueId, Offset)>, limit: usize) -> Vec<BlockedKey> {
         self.threads.source_loop.lock().blocked_keys(after, limit, self.threads.shared.clock.now())
+    }
+
+    /// Describes the first fetched, unfinished message of the selected keys in each queue, whether it
+    /// is blocked or not. For `keylane-service`; not a stable API.
+    #[doc(hidden)]
+    pub fn first_messages(&self, selects: &dyn Fn(QueueId, &[u8]) -> bool) -> Vec<BlockedKey> {
+        self.threads.source_loop.lock().first_messages(selects, self.threads.shared.clock.now())
+    }
+
+    /// Returns whether the consumer is paused, and the state of its breaker and its hold. Unlike
+    /// [`metrics`](Self::metrics), it scans no keys. For `keylane-service`; not a stable API.
+    #[doc(hidden)]
+    pub fn flow_state(&self) -> (bool, FlowMetrics) {
+        let shared = &self.threads.shared;
+        (shared.gate.is_paused(), self.threads.flow.metrics(shared.clock.now()))
     }
 
     /// Lists up to `limit` [tenants](crate::ConsumerBuilder::tenants) with unfinished messages.

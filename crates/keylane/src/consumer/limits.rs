@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::Consumer;
 use crate::config::{Limits, Rate, Rule};
-use crate::control::TenantUsage;
+use crate::control::{CallUsage, TenantUsage};
 use crate::error::Error;
 
 /// # Limits and rules
@@ -88,6 +88,29 @@ impl Consumer {
     pub fn take_tenant_usage(&self) -> Vec<TenantUsage> {
         let table = self.threads.flow.tenants.as_ref();
         table.map(|table| table.take_usage(self.threads.shared.clock.now())).unwrap_or_default()
+    }
+
+    /// Caps the concurrent calls of an independent topic whose limit is exact, or else of the whole
+    /// consumer. Lower limits still apply. Returns the calls that are running, which can be more.
+    /// For `keylane-service`; not a stable API.
+    #[doc(hidden)]
+    pub fn cap_calls(&self, topic: Option<&str>, calls: usize) -> usize {
+        let flow = &self.threads.flow;
+        let now = self.threads.shared.clock.now();
+        match topic.zip(flow.tenants.as_ref()) {
+            Some((topic, table)) => table.cap_calls(topic, calls, now),
+            None => flow.cap_calls(calls, now),
+        }
+    }
+
+    /// Returns the use of a [cap](Self::cap_calls) since this method was last called for it.
+    #[doc(hidden)]
+    pub fn take_call_usage(&self, topic: Option<&str>) -> CallUsage {
+        let flow = &self.threads.flow;
+        match topic.zip(flow.tenants.as_ref()) {
+            Some((topic, table)) => table.take_call_usage(topic, self.threads.shared.clock.now()),
+            None => flow.permits.take_usage(),
+        }
     }
 
     /// Returns a topic's successful messages and failed attempts. Successes are counted only with a

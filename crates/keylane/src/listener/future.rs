@@ -85,7 +85,7 @@ impl AsyncContext {
 
     fn of_call(call: &Call, index: usize, env: Env<'_>) -> Self {
         Self {
-            signal: Arc::new(CancelSignal::new(env.shared, &call.run(index).epoch)),
+            signal: Arc::new(call.cancel_signal(env.shared, index)),
             offset: call.messages[index].offset(),
             shard: env.cell.index,
             attempt: call.attempt(index),
@@ -95,6 +95,7 @@ impl AsyncContext {
 
     /// Creates the context of the message at `index`. Reuses the task's `cached` signal, to avoid
     /// updating reference counts that all threads share.
+    #[inline(always)]
     fn new(
         task: &AsyncTask,
         index: usize,
@@ -133,7 +134,8 @@ impl AsyncContext {
     }
 
     /// Returns whether the call [is cancelled](crate::Context::is_cancelled). The future is dropped
-    /// after `revoke_timeout`, at the stop's deadline, or at `call_timeout`.
+    /// after `revoke_timeout`, at the stop's deadline, at `call_timeout`, or when a newer message
+    /// interrupts it.
     pub fn is_cancelled(&self) -> bool {
         self.signal.is_cancelled(self.deadline)
     }
@@ -226,6 +228,7 @@ type Bind = Box<dyn FnOnce(Spans) -> Result<Arc<dyn Futures>, Error> + Send + Sy
 pub struct Async {
     bind: Bind,
     per_message: bool,
+    is_per_key: bool,
     open_max: usize,
     spans: Spans,
 }
@@ -243,7 +246,7 @@ impl Async {
             }
             Ok(message_futures(executor?, handle))
         });
-        Self { bind, per_message: true, open_max: OPEN_MAX, spans: Spans::default() }
+        Self::new(bind, true)
     }
 
     pub(super) fn batches<Fut: Future<Output = BatchHandled> + Send + 'static>(
@@ -257,7 +260,15 @@ impl Async {
             }
             Ok(batch_futures(executor?, handle))
         });
-        Self { bind, per_message: false, open_max: OPEN_MAX, spans: Spans::default() }
+        Self::new(bind, false)
+    }
+
+    fn new(bind: Bind, per_message: bool) -> Self {
+        Self { bind, per_message, is_per_key: false, open_max: OPEN_MAX, spans: Spans::default() }
+    }
+
+    pub(super) fn per_key(self) -> Self {
+        Self { is_per_key: true, ..self }
     }
 
     /// Sets the maximum number of concurrent futures. Default: 1,000; at least 1. Set it to the
@@ -290,7 +301,8 @@ impl IntoListener for Async {
         if self.open_max == 0 {
             return Err(Error::config("open_max", 0, "at least 1"));
         }
-        Ok(Factory::futures(self.per_message, self.open_max, (self.bind)(self.spans)?))
+        let factory = Factory::futures(self.per_message, self.open_max, (self.bind)(self.spans)?);
+        Ok(if self.is_per_key { factory.per_key() } else { factory })
     }
 }
 
@@ -362,8 +374,14 @@ where
     while task.next_call().await {
         if task.start_batch() {
             let messages: Vec<_> = task.call().messages.iter().map(Message::detach).collect();
+            let mut own_signal = task
+                .call()
+                .interruption
+                .as_ref()
+                .map(|_| Arc::new(task.call().cancel_signal(task.shared(), 0)));
+            let signal = if own_signal.is_some() { &mut own_signal } else { &mut signal };
             let contexts = (0..messages.len())
-                .map(|index| AsyncContext::new(&task, index, task.call().run(index), &mut signal))
+                .map(|index| AsyncContext::new(&task, index, task.call().run(index), signal))
                 .collect();
             let trace = task.tracer().map(|tracer| BatchTrace::start(tracer, task.call()));
             let ended = task.run(|_| handle(AsyncBatch { messages, contexts })).await;

@@ -17,6 +17,7 @@
 //! | [`batches`] | for many messages |
 //! | `async_each`, `async_batches` | like `each` and `batches`, and returns a future; feature `tokio` |
 //! | [`async_each_on`], [`async_batches_on`] | like `async_each` and `async_batches`, on another runtime |
+//! | [`per_key`], `async_per_key`, [`async_per_key_on`] | for all waiting messages of one key, with one result |
 //! | [`per_shard`] | on an instance of your type for each shard, which can keep state |
 //! | [`orderly`], [`try_orderly`] | as RocketMQ calls its `MessageListenerOrderly` |
 
@@ -30,6 +31,9 @@ use super::future::{AsyncBatch, AsyncContext, Executor};
 pub use super::handler::{async_batch_handler, async_handler};
 pub use super::handler::{batch_handler, handler};
 pub use super::kinds::{Blocking, Orderly};
+#[cfg(feature = "tokio")]
+pub use super::per_key::async_per_key;
+pub use super::per_key::{async_per_key_on, per_key};
 pub use super::per_shard::{Instance, per_shard};
 pub use super::stateful::{stateful, stateful_with_hook};
 use super::{
@@ -220,7 +224,7 @@ where
 }
 
 /// One shard's reference to a closure that all shards share.
-struct Closure<F>(Arc<F>);
+pub(super) struct Closure<F>(pub(super) Arc<F>);
 
 impl<F> Listener for Closure<F>
 where

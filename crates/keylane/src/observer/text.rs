@@ -1,16 +1,49 @@
 //! The log line of each event.
 
 use std::fmt::{self, Write};
+use std::time::Duration;
 
 use keylane_source::{ResetCause, Watermark};
 
 use super::{Event, HeldBy, NEWS};
+use crate::control::PAUSED;
 use crate::pipeline::ONE_BY_ONE_MAX;
 use crate::text::{OneLine, omits_keys};
 
 impl fmt::Display for Event {
-    #[expect(clippy::too_many_lines, reason = "one line a variant")]
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.describe(f)?;
+        match self.age() {
+            Some(age) if !age.is_zero() => write!(f, ", for {age:.1?}"),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Event {
+    /// Returns how long the problem has lasted, if the event's text ends with that.
+    pub(crate) fn age(&self) -> Option<Duration> {
+        match self {
+            Self::NotRead { waiting: age, .. }
+            | Self::Stalled { running_for: age, .. }
+            | Self::HookStalled { running_for: age, .. }
+            | Self::WaitingForLocks { lasting: age, .. }
+            | Self::Paused { lasting: age }
+            | Self::StillPostponed { lasting: age, .. }
+            | Self::Uncommitted { lasting: age, .. }
+            | Self::SourceTrouble { lasting: age, .. }
+            | Self::Joining { lasting: age } => Some(*age),
+            _ => None,
+        }
+    }
+
+    /// Returns the event's text for health, which has a field for the age.
+    pub(crate) fn without_age(&self) -> impl fmt::Display {
+        fmt::from_fn(|f| self.describe(f))
+    }
+
+    #[expect(clippy::too_many_lines, reason = "one line a variant")]
+    fn describe(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let f = &mut OneLine(f);
         match self {
             Self::Started { queue, epoch, position: Some(position) } => {
@@ -23,17 +56,18 @@ impl fmt::Display for Event {
                 f,
                 "{queue}: committed offset lookup failed: {error} (failure {failures}, retrying in {again_in:?})"
             ),
-            Self::NotRead { queue, waits_for, waiting } => {
-                write!(f, "{queue}: has waited for {waits_for} for {waiting:.1?}; not consuming")
+            Self::NotRead { queue, waits_for, error, .. } => {
+                write!(f, "{queue}: has waited for {waits_for}")?;
+                error.as_ref().map_or(Ok(()), |error| write!(f, ": {error}"))
             }
             Self::LockRefused { queue, error: None } => {
                 write!(f, "{queue}: locked by another member")
             }
             Self::LockRefused { queue, error: Some(error) } => write!(f, "{queue}: lock: {error}"),
-            Self::WaitingForLocks { queues, lasting, advice } => {
+            Self::WaitingForLocks { queues, advice, .. } => {
                 let queues = counted(*queues as u64, "queue");
-                write!(f, "not consuming {queues}, locked by another member for {lasting:.0?}")?;
-                advice.map_or(Ok(()), |advice| write!(f, "; {advice}"))
+                write!(f, "not consuming {queues}, locked by another member")?;
+                advice.map_or(Ok(()), |advice| write!(f, " ({advice})"))
             }
             Self::UnsuitableKeys { topic, what } => write!(f, "{topic}: {what}"),
             Self::MetadataTruncated { queue, from, limit } => write!(
@@ -43,7 +77,7 @@ impl fmt::Display for Event {
             Self::StartIgnored { topic } => write!(
                 f,
                 "{topic}: resuming at the group's committed offsets, which take precedence over start_from; \
-                 to replay, use a new group, Consumer::seek, or `keylane reset --to TIME`"
+                 to replay, use a new group, a seek, or `keylane reset --to TIME`"
             ),
             Self::RoutingChanged { queue } => {
                 write!(f, "{queue}: routing has changed; ignoring commit metadata")
@@ -65,12 +99,11 @@ impl fmt::Display for Event {
             Self::QueuePaused { queue } => write!(f, "{queue}: paused on request"),
             Self::QueueResumed { queue } => write!(f, "{queue}: resumed on request"),
             Self::Sought { queue, to } => write!(f, "{queue}: seeking to {to:?} on request"),
-            Self::Paused { lasting } if lasting.is_zero() => f.write_str("paused on request"),
-            Self::Paused { lasting } => write!(f, "paused on request, for {lasting:.0?}"),
+            Self::Paused { .. } => f.write_str(PAUSED),
             Self::Resumed { lasted } => write!(f, "resumed on request after {lasted:.1?}"),
-            Self::StillPostponed { queue, offset, key, keys, lasting } => write!(
+            Self::StillPostponed { queue, offset, key, keys, .. } => write!(
                 f,
-                "{queue}: offset {offset}, key {key}: postponed for {lasting:.0?} ({} in all)",
+                "{queue}: offset {offset}, key {key}: postponed ({} in all)",
                 counted(*keys, "key")
             ),
             Self::CrashDetected { queue, crashes } => {
@@ -196,14 +229,15 @@ impl fmt::Display for Event {
                     None => f.write_str("; rejected permanently"),
                 }
             }
-            Self::Stalled { queue, offset, key, shard, running_for } => {
-                write!(
-                    f,
-                    "{queue}: the call for offset {offset}, key {key}, on shard {shard} has been running for {running_for:.1?}"
-                )
+            Self::Stalled { queue, offset, key, is_ticket: true, .. } => {
+                write!(f, "the ticket for {queue} offset {offset}, key {key}, is not settled")
             }
-            Self::HookStalled { what, shard, running_for } => {
-                write!(f, "shard {shard}: {what} has been running for {running_for:.1?}")
+            Self::Stalled { queue, offset, key, shard, .. } => write!(
+                f,
+                "the call for {queue} offset {offset}, key {key}, on shard {shard} does not return"
+            ),
+            Self::HookStalled { what, shard, .. } => {
+                write!(f, "{what} of shard {shard} does not return")
             }
             Self::CommitFailed { queue, watermark, error, failures } => {
                 write!(f, "{queue}: commit {watermark}: {error} (failure {failures})")
@@ -211,17 +245,11 @@ impl fmt::Display for Event {
             Self::CommitRecovered { queue, watermark } => {
                 write!(f, "{queue}: commits recovered, {watermark} is stored")
             }
-            Self::SourceTrouble { error, lasting } => {
-                write!(f, "source: {error}")?;
-                if lasting.is_zero() { Ok(()) } else { write!(f, ", for {lasting:.0?}") }
-            }
+            Self::SourceTrouble { error, .. } => write!(f, "source: {error}"),
             Self::SourceRecovered { lasted } => {
                 write!(f, "source: recovered after {lasted:.1?}")
             }
-            Self::Joining { lasting } => {
-                f.write_str("waiting for a queue assignment")?;
-                if lasting.is_zero() { Ok(()) } else { write!(f, ", for {lasting:.0?}") }
-            }
+            Self::Joining { .. } => f.write_str("waiting for a queue assignment"),
             Self::Idle => f.write_str("idle: other members of the group have all queues"),
             Self::StaleCompletions { queues } => {
                 let messages = queues.iter().map(|(_, messages)| messages).sum();

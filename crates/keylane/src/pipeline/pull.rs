@@ -22,6 +22,7 @@ pub(crate) mod commit;
 pub(crate) mod condition;
 pub(crate) mod context;
 pub(crate) mod crashes;
+mod finding;
 mod key_watch;
 pub(crate) mod listed;
 pub(crate) mod numbers;

@@ -74,6 +74,7 @@
 //! set, or it is dropped because its epoch has ended or the shard is draining. A dropped message's
 //! bit stays clear, so the watermark cannot pass it.
 
+use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use keylane_source::QueueId;
@@ -109,7 +110,7 @@ pub(crate) use inspect::parked::{Backlogs, Sweep};
 pub(crate) use inspect::reports::{CallSnapshot, Postponed, Retries};
 pub(crate) use inspect::{Found, TenantLoads};
 pub(crate) use resolution::{Reply, Resolution};
-pub(crate) use settings::ShardSettings;
+pub(crate) use settings::{KeyCalls, ShardSettings};
 pub(crate) use settle::split::ONE_BY_ONE_MAX;
 pub(crate) use stats::{ShardStats, latencies, micros};
 pub(crate) use verdict::{Verdict, Verdicts};
@@ -148,6 +149,8 @@ pub(crate) struct Shard {
     pub(crate) driver: Driver,
     pub(crate) hooks: Hooks,
     pub(crate) ticket_permits: TicketPermits,
+    /// The tasks to wake once the mutex is released, because their calls were interrupted.
+    interrupted_tasks: Vec<Waker>,
     draining: bool,
     /// Set while there is no listener because its factory has failed.
     no_listener: Option<NoListener>,
@@ -165,7 +168,7 @@ impl Shard {
             in_flight: InFlight::default(),
             scheduler: Scheduler::new(
                 Pace::new(settings.per_message, settings.batch_max),
-                settings.newest_per_key,
+                settings.newest_per_key || settings.has_key_calls,
             ),
             flow: ShardFlow::new(&settings.flow, settings.index),
             tenants: has_tenants.then(Box::default),
@@ -173,6 +176,7 @@ impl Shard {
             driver: Driver::default(),
             hooks: Hooks::default(),
             ticket_permits: TicketPermits::default(),
+            interrupted_tasks: Vec::new(),
             draining: false,
             no_listener: None,
             random: Random::new(settings.seed),
@@ -193,6 +197,9 @@ impl Shard {
 
     /// Appends a chunk to the pending messages.
     pub(crate) fn offer(&mut self, chunk: Chunk) {
+        if self.settings.interrupts {
+            self.interrupt_for(&chunk);
+        }
         self.intake.offer(chunk);
     }
 
@@ -235,13 +242,6 @@ impl Shard {
     /// Returns the expected duration of the next call.
     pub(crate) fn typical_call(&self) -> Duration {
         self.scheduler.pace().typical_call()
-    }
-
-    /// Returns a lower bound for the time at which the oldest new message was pulled. `in_channel`
-    /// is the number of messages in the shard's channel.
-    pub(crate) fn waiting_since(&self, in_channel: usize) -> Option<Instant> {
-        let next = self.scheduler.gathers().then(|| self.lanes.oldest_ready()?.pulled_at);
-        next.flatten().or_else(|| self.intake.waiting_since(in_channel))
     }
 
     /// Returns whether a key with waiting messages, or a retry, is ready for its next call.

@@ -32,6 +32,7 @@ pub(crate) mod tenant;
 mod tenant_progress;
 pub(crate) mod timers;
 pub(crate) mod topic;
+pub(crate) mod turn;
 pub(crate) mod turnstile;
 pub(crate) mod user_code;
 
@@ -145,7 +146,7 @@ impl Shared {
             }
         }
         let is_quiet = out.letters.is_empty() && out.stale.is_empty() && out.events.is_empty();
-        if !is_quiet || out.stop.is_some() {
+        if !is_quiet || out.stop.is_some() || !out.interrupted_tasks.is_empty() {
             self.apply_rare_effects(cell, out);
         }
     }
@@ -159,6 +160,9 @@ impl Shared {
 
     #[cold]
     fn apply_rare_effects(&self, cell: &Arc<impl ShardHandle>, out: &mut Effects) {
+        for task in out.interrupted_tasks.drain(..) {
+            task.wake();
+        }
         for (id, letter) in out.letters.drain(..) {
             self.post(PendingLetter { cell: Arc::clone(cell) as _, id, letter });
         }

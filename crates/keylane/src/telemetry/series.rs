@@ -70,7 +70,7 @@ pub(super) const COUNTERS: &[Series<Count>] = &[
         "Messages that an earlier owner of their queue had finished.",
         |now| now.metrics.finished_before,
     ),
-    ("keylane_admitted_messages_total", "Messages that entered the budget.", |now| {
+    ("keylane_admitted_messages_total", "Messages admitted into flight.", |now| {
         now.metrics.admitted
     }),
     ("keylane_delivered_messages_total", "Messages put into listener calls.", |now| {
@@ -150,7 +150,7 @@ pub(super) const GAUGES: &[Series<Level>] = &[
     ("keylane_in_flight_bytes", "Bytes of the messages admitted and not finished.", |now| {
         now.metrics.in_flight_bytes as f64
     }),
-    ("keylane_backlog_messages", "Messages pulled and waiting for budget.", |now| {
+    ("keylane_backlog_messages", "Messages pulled and waiting for room.", |now| {
         now.metrics.backlog as f64
     }),
     (
@@ -239,6 +239,10 @@ pub(super) const PROBLEMS: Labelled<(ProblemKind, &str)> = (
         (ProblemKind::TenantFailing, "tenant_failing"),
         (ProblemKind::KeyMissing, "key_missing"),
         (ProblemKind::KeysNeverRepeat, "keys_never_repeat"),
+        (ProblemKind::SkippedMessages, "skipped_messages"),
+        (ProblemKind::MissingMessages, "missing_messages"),
+        (ProblemKind::KeysMoved, "keys_moved"),
+        (ProblemKind::Throughput, "throughput"),
     ],
 );
 

@@ -234,7 +234,7 @@ fn an_assignment_without_a_loss_before_it_ends_the_old_epoch() {
     rig.wait_for_commit(q(0), 2);
     assert_eq!(rig.offsets(q(0)), [0, 0, 1], "the first call was an earlier epoch's");
     assert_eq!(consumer.metrics().stale_completions, 1);
-    consumer.stop(SECOND).unwrap();
+    consumer.stop(10 * SECOND).unwrap();
 }
 
 #[test]
@@ -315,7 +315,7 @@ fn a_lost_session_with_many_calls_is_told_in_one_line() {
     rig.events.wait_for("the loss", |event| matches!(event, Event::Lost { .. }));
     latch.open();
     eventually("all calls return", || consumer.metrics().stale_completions == CALLS);
-    consumer.stop(SECOND).unwrap();
+    consumer.stop(10 * SECOND).unwrap();
     let told = rig.events.all().into_iter().filter_map(|event| match event {
         Event::StaleCompletions { queues, .. } => Some(queues),
         _ => None,

@@ -2,20 +2,27 @@
 
 use std::time::Duration;
 
-use keylane::source::{
-    Commit, FetchLimits, QueueId, SeekTo, Source, SourceError, SourceEvent, SourceWaker,
-};
+use keylane::source::{FetchLimits, SourceError, SourceEvent, SourceWaker};
 use keylane::{Consumer, ConsumerBuilder, Exhausted, FailurePolicy, Outcome, listen};
+use keylane_source::wrapper::{EmptySource, Wrapper};
 
 use crate::support::{MS, Rig, SECOND, q, threads_match};
 
 /// A source that must not be touched.
-struct Untouched;
+struct Untouched(EmptySource);
 
-impl Source for Untouched {
-    fn prepare(&mut self, _: &keylane::source::Preparation) {}
+impl Wrapper for Untouched {
+    type Inner = EmptySource;
 
-    fn poll(
+    fn inner(&self) -> &EmptySource {
+        &self.0
+    }
+
+    fn inner_mut(&mut self) -> &mut EmptySource {
+        &mut self.0
+    }
+
+    fn wrap_poll(
         &mut self,
         _: FetchLimits,
         _: Duration,
@@ -23,83 +30,20 @@ impl Source for Untouched {
     ) -> Result<(), SourceError> {
         unreachable!()
     }
-    fn seek(&mut self, _: QueueId, _: SeekTo) {
-        unreachable!()
-    }
-    fn pause(&mut self, _: QueueId) {
-        unreachable!()
-    }
-    fn resume(&mut self, _: QueueId) {
-        unreachable!()
-    }
-    fn commit(&mut self, _: Commit) {
-        unreachable!()
-    }
-    fn look_up_committed(&mut self, _: QueueId) {
-        unreachable!()
-    }
-    fn settle_start(&mut self, _: QueueId, _: SeekTo) {
-        unreachable!()
-    }
-    fn release(&mut self, _: QueueId) {
-        unreachable!()
-    }
-    fn waker(&self) -> SourceWaker {
-        unreachable!()
-    }
-    fn close(&mut self, _: Duration, _: &mut Vec<SourceEvent>) -> Result<(), SourceError> {
+
+    fn wrap_waker(&self) -> SourceWaker {
         unreachable!()
     }
 
-    fn info(&self) -> keylane_source::SourceInfo {
-        keylane_source::SourceInfo::default()
-    }
-
-    fn queue_info(&self, _: QueueId) -> keylane_source::QueueInfo {
-        keylane_source::QueueInfo::default()
-    }
-
-    fn default_order(&self) -> Option<std::sync::Arc<dyn keylane_source::DefaultOrder>> {
-        None
-    }
-
-    fn confirm_end(&mut self) -> Result<bool, SourceError> {
-        Ok(true)
-    }
-
-    fn status(&self) -> keylane_source::SourceStatus {
-        keylane_source::SourceStatus::Working
-    }
-
-    fn revoke_time(&mut self, wanted: Duration) -> Duration {
-        wanted
-    }
-
-    fn traffic(&self) -> keylane_source::Traffic {
-        keylane_source::Traffic::default()
-    }
-
-    fn locks(&mut self) -> Option<&mut dyn keylane_source::QueueLocks> {
-        None
-    }
-
-    fn transactions(&mut self) -> Option<&mut dyn keylane_source::Transactions> {
-        None
-    }
-
-    fn output_sink(&mut self) -> Option<&mut dyn keylane_source::OutputSink> {
-        None
-    }
-
-    fn tracer(&self) -> Option<std::sync::Arc<dyn keylane_source::MessageTracer>> {
-        None
+    fn wrap_close(&mut self, _: Duration, _: &mut Vec<SourceEvent>) -> Result<(), SourceError> {
+        unreachable!()
     }
 }
 
 /// Returns the error that `start` reports for these options. The factory must not be called.
 #[track_caller]
 fn rejected(options: impl FnOnce(ConsumerBuilder) -> ConsumerBuilder) -> String {
-    let builder = options(Consumer::builder(Untouched).thread_name("rejected"));
+    let builder = options(Consumer::builder(Untouched(EmptySource)).thread_name("rejected"));
     let listener = listen::per_shard(|_| -> Never { unreachable!() });
     let error = builder.start(listener).expect_err("it cannot work");
     assert!(error.is_config() && !error.is_deadline() && !error.is_source());

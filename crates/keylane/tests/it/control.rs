@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use keylane::source::SourceError;
-use keylane::status::HoldingState;
+use keylane::status::{HoldingState, WaitReason};
 use keylane::{
     Action, BatchOutcome, Consumer, ControlError, Event, Mode, OutOfRange, Outcome, SeekTo, listen,
 };
@@ -51,6 +51,36 @@ fn blocked_keys_are_paged_with_routing_key_and_causes() {
         (&*key.key.to_string(), key.error.as_deref()),
         ("\"客户\\x1b7\"", Some("post: refused"))
     );
+    consumer.stop(PATIENCE).unwrap();
+}
+
+#[test]
+fn a_blocked_key_names_its_wait_and_its_messages_timestamp() {
+    const HOUR: std::time::Duration = std::time::Duration::from_secs(3_600);
+    let rig = Rig::with_queues(1);
+    for key in ["failed", "postponed", "paused"] {
+        rig.script.produce_with(q(0), |message| message.with_key(key).with_timestamp_ms(77));
+    }
+    let pause = |key| keylane::Rule::new(keylane::Subject::key(key), keylane::Effect::Pause);
+    let listener = listen::each(|message, _| match message.offset().get() {
+        0 => Ok(Outcome::Retry),
+        _ => Ok(Outcome::TryLater(HOUR)),
+    });
+    let builder = rig.builder().failure(no_retry()).rules(vec![pause("paused")]);
+    let consumer = builder.start(listener).unwrap();
+    let reasons = || {
+        let keys = consumer.blocked_keys(None, 9);
+        keys.iter().filter_map(|key| key.waits_for).collect::<Vec<_>>()
+    };
+    let expected = [WaitReason::Backoff, WaitReason::RequestedDelay, WaitReason::Rule];
+    eventually("all wait", || reasons() == expected);
+    let keys = consumer.blocked_keys(None, 9);
+    assert!(keys[1].wait_left.is_some_and(|left| HOUR / 2 < left && left <= HOUR), "{keys:?}");
+    eventually("the postponed key has an age", || !consumer.blocked_keys(None, 9)[1].age.is_zero());
+    assert_eq!((keys[2].wait_left, keys[2].timestamp_ms), (None, Some(77)));
+
+    consumer.set_rules(vec![pause("failed"), pause("paused")]).unwrap();
+    eventually("the pause outlasts the backoff", || reasons().first() == Some(&WaitReason::Rule));
     consumer.stop(PATIENCE).unwrap();
 }
 

@@ -241,6 +241,7 @@ fn a_mark_inside_other_metadata_is_read_with_the_option_and_skipped_without_it()
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn a_suspect_has_its_trial_although_the_only_other_messages_keep_failing() {
     // The message crashed while running alone, in a process in which another one had succeeded.
     let rig = inheriting(Mode::KeySharded, &crashed_in_trial("3").replace("13T", "3L"));

@@ -126,7 +126,7 @@ fn refused(policy: Refused) -> (Rig, keylane::Consumer) {
 fn a_letter_that_is_refused_for_good_may_be_skipped() {
     let (rig, consumer) = refused(Refused::Skip);
     rig.wait_for_commit(q(0), 2);
-    consumer.stop(SECOND).unwrap();
+    consumer.stop(10 * SECOND).unwrap();
     assert_eq!(rig.offsets(q(0)), [0, 1]);
     let event = rig.events.wait_for("it", |event| matches!(event, Event::Skipped { .. }));
     let expected = "it/0: offset 0, key \"K\": skipped after 1 attempt: the dead-letter sink refused \

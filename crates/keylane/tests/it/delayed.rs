@@ -85,7 +85,7 @@ fn a_message_comes_once_it_is_old_enough() {
     let source = Delayed::new(script.source(), HOUR);
     let consumer = keylane::Consumer::builder(source).start(listener).unwrap();
     eventually("all are handled", || consumer.metrics().succeeded == 3);
-    consumer.stop(SECOND).unwrap();
+    consumer.stop(10 * SECOND).unwrap();
     assert_eq!(handled.all()[1..], [(1, true), (2, true)]);
     assert_eq!(handled.all()[0].0, 0);
 }

@@ -290,7 +290,11 @@ fn invalid_values_name_their_option_and_range() {
     for (builder, option, allowed) in [
         (new().call_timeout(Duration::MAX), "call_timeout", "1ms..=86400s"),
         (new().concurrency_limit(0), "concurrency_limit", "1 up to shards or open_max"),
-        (new().concurrency_limit(5), "concurrency_limit", "1..=4 (the option shards)"),
+        (
+            new().concurrency_limit(5),
+            "concurrency_limit",
+            "1..=4; for more, raise the option shards",
+        ),
         (new().rate_limit(Rate::per_second(f64::NAN)), "rate_limit.per_second", "0.000001..="),
         (new().key_rate_limit(only_burst(0)), "key_rate_limit.burst", "1..="),
         (new().circuit_breaker(breaker.failures(1)), "circuit_breaker.failures", "2..="),

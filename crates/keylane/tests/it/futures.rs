@@ -87,7 +87,7 @@ fn no_more_futures_are_open_than_allowed() {
     }
     gate.add_permits(3);
     rig.wait_for_commit(q(0), 20);
-    consumer.stop(SECOND).unwrap();
+    consumer.stop(10 * SECOND).unwrap();
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn a_batch_is_one_future() {
     });
     let consumer = rig.builder().shards(1).start(listener).unwrap();
     rig.wait_for_commit(q(0), 4);
-    consumer.stop(SECOND).unwrap();
+    consumer.stop(10 * SECOND).unwrap();
     assert_eq!(*seen.lock(), [0, 1, 2, 3]);
 }
 

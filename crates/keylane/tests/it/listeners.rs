@@ -86,7 +86,7 @@ fn one_instance_per_shard_keeps_its_state_and_is_told_of_the_end() {
     });
     let consumer = rig.builder().shards(1).start(listener).unwrap();
     rig.wait_for_commit(q(0), 10);
-    consumer.stop(SECOND).unwrap();
+    consumer.stop(10 * SECOND).unwrap();
     eventually("its thread ends", || lives.len() == 3);
     assert_eq!(words(&lives, 0), ["0 made", "0 stopped", "0 dropped after 10"]);
 }
@@ -106,7 +106,7 @@ fn one_batch_instance_per_shard_is_told_of_revoked_queues_and_of_the_end() {
     lives.wait_for_len(2);
     rig.produce(q(1), "0");
     rig.wait_for_commit(q(1), 1);
-    consumer.stop(SECOND).unwrap();
+    consumer.stop(10 * SECOND).unwrap();
     eventually("its thread ends", || lives.len() == 4);
     let expected = ["0 made", "0 revoked it/0", "0 stopped", "0 dropped after 11"];
     assert_eq!(words(&lives, 0), expected);
@@ -130,7 +130,7 @@ fn every_shard_is_told_of_a_queue_that_ended_before_it_comes_again() {
     rig.wait_for_commit(q(0), 6);
     let told = lives.count(|(_, _, what)| what == "revoked it/0");
     assert_eq!(told, 3, "{:?}", lives.all());
-    consumer.stop(SECOND).unwrap();
+    consumer.stop(10 * SECOND).unwrap();
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn after_a_panic_the_instance_is_dropped_and_made_anew() {
     let consumer = rig.builder().shards(1).start(listener).unwrap();
     rig.wait_for_commit(q(0), 5);
     assert_eq!(consumer.metrics().panicked, 1);
-    consumer.stop(SECOND).unwrap();
+    consumer.stop(10 * SECOND).unwrap();
     eventually("its thread ends", || lives.len() == 5);
     let expected = ["0 made", "0 dropped after 2", "1 made", "1 stopped", "1 dropped after 3"];
     assert_eq!(words(&lives, 0), expected);
@@ -172,7 +172,7 @@ fn hooks_and_drops_may_panic_and_are_reported() {
         rig.script.wait_for("the release", |state| state.is_released(q(0)));
         rig.produce(q(1), "a");
         rig.wait_for_commit(q(1), 1);
-        consumer.stop(SECOND).unwrap();
+        consumer.stop(10 * SECOND).unwrap();
         let event = rig.events.wait_for("it", |event| matches!(event, Event::HookPanicked { .. }));
         assert_eq!(event.to_string(), what);
     }
@@ -195,7 +195,7 @@ fn what_a_call_may_know() {
     let builder = rig.builder().shards(2).hasher(by_number).thread_name("known");
     let consumer = builder.start(listener).unwrap();
     rig.wait_for_commit(q(0), 2);
-    consumer.stop(SECOND).unwrap();
+    consumer.stop(10 * SECOND).unwrap();
     let mut seen = seen.all();
     seen.sort_unstable();
     assert_eq!(seen, [(0, 0, 1, false), (0, 0, 2, false), (1, 1, 1, false), (1, 1, 2, false)]);
@@ -243,7 +243,7 @@ fn a_factory_or_a_hook_that_does_not_return_is_an_event_and_a_state_of_health() 
         }
         let is_it = |event: &Event| matches!(event, Event::HookStalled { .. });
         let event = rig.events.wait_for("the stall", is_it).to_string();
-        assert!(event.starts_with(&format!("shard 0: {place} has been running for ")), "{event}");
+        assert!(event.starts_with(&format!("{place} of shard 0 does not return, for ")), "{event}");
         // On a busy machine, the source thread itself can be late by more than `stall_after`.
         let expected = [format!("{place} of shard 0 does not return")];
         eventually("health reports it", || problems(&consumer) == expected);

@@ -102,7 +102,7 @@ fn a_lock_is_renewed_as_long_as_the_queue_is_read() {
     });
     rig.produce(q(0), "K");
     rig.wait_for_commit(q(0), 1);
-    consumer.stop(SECOND).unwrap();
+    consumer.stop(10 * SECOND).unwrap();
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn a_lock_that_is_lost_while_a_call_runs_fences_the_queue_until_it_is_held_again
     rig.script.answer_locks(q(0), LockAnswer::Grant);
     rig.wait_for_commit(q(0), 2);
     assert_eq!(rig.offsets(q(0)), [0, 0, 1]);
-    consumer.stop(SECOND).unwrap();
+    consumer.stop(10 * SECOND).unwrap();
 }
 
 #[test]
@@ -177,7 +177,7 @@ fn a_queue_without_its_lock_is_not_fetched_and_thrown_away() {
     rig.script.wait_for("some polls", |state| state.polls() > polls + 2);
     let read_to = rig.script.look(|state| state.position(q(0)));
     assert_eq!(read_to.map(|at| at.get()), Some(1), "read, and thrown away");
-    consumer.stop(SECOND).unwrap();
+    consumer.stop(10 * SECOND).unwrap();
 }
 
 #[test]
@@ -212,7 +212,7 @@ fn a_lock_is_left_to_expire_when_the_last_commit_was_never_answered() {
     rig.script.wait_for("the release", |state| state.is_released(q(0)));
     // The lock is kept, because our commit could still arrive and overwrite the next owner's.
     assert!(rig.script.look(|state| state.is_locked(q(0))));
-    consumer.stop(SECOND).unwrap();
+    consumer.stop(10 * SECOND).unwrap();
 }
 
 #[test]
@@ -227,7 +227,7 @@ fn a_lock_is_released_once_a_commit_that_outlasted_the_revocation_has_returned()
     rig.script.wait_for("the release", |state| state.is_released(q(0)));
     rig.script.let_commits_go();
     rig.script.wait_for("the unlock", |state| !state.is_locked(q(0)));
-    consumer.stop(SECOND).unwrap();
+    consumer.stop(10 * SECOND).unwrap();
 }
 
 #[test]
@@ -278,7 +278,7 @@ fn a_lock_is_left_to_expire_when_a_call_overruns_the_revoke() {
     assert!(rig.script.look(|state| state.is_locked(q(0))));
     latch.open();
     eventually("the late end", || consumer.metrics().stale_completions == 1);
-    consumer.stop(SECOND).unwrap();
+    consumer.stop(10 * SECOND).unwrap();
     assert_eq!(acquired(&rig), requests, "a queue that was given back is locked no more");
 }
 
@@ -319,7 +319,7 @@ fn a_queue_that_ended_with_an_error_keeps_no_lock() {
     let polls = rig.script.look(|state| state.polls());
     rig.script.wait_for("time for a renewal", |state| state.polls() > polls + 1);
     assert_eq!(acquired(&rig), requests);
-    consumer.stop(SECOND).unwrap();
+    consumer.stop(10 * SECOND).unwrap();
 }
 
 #[test]
@@ -333,7 +333,7 @@ fn a_queue_that_waits_for_its_lock_is_in_the_report() {
     rig.script.answer_locks(q(0), LockAnswer::Refuse);
     rig.script.lose_lock(q(0));
     rig.events.wait_for("the refusal", |event| matches!(event, Event::LockRefused { .. }));
-    let report = consumer.stop(SECOND).unwrap();
+    let report = consumer.stop(10 * SECOND).unwrap();
     let waits = &report.queues[0];
     assert_eq!(waits.watermark.map(|mark| mark.get()), Some(1));
     assert_eq!(waits.committed.map(|mark| mark.get()), Some(0));

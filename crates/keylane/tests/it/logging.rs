@@ -115,7 +115,7 @@ fn a_long_pause_is_no_error() {
     consumer.pause();
     script.produce(q(0), "a", "payload");
     lines.wait_until("reminders", |all| {
-        all.iter().filter(|(_, line)| line.contains("paused on request, for")).count() >= 4
+        all.iter().filter(|(_, line)| line.contains("`keylane resume`), for")).count() >= 4
     });
     consumer.stop(PATIENCE).unwrap();
     assert_eq!(errors(&lines), [""; 0]);

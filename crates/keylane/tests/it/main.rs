@@ -50,6 +50,7 @@ mod orderly;
 mod outages;
 mod outputs;
 mod panics;
+mod per_key;
 mod ported;
 mod queue_locked;
 mod rerouting;

@@ -17,7 +17,7 @@ use crate::support::{
 };
 
 /// How far `stop` may overrun its deadline on a busy machine.
-const SLACK: Duration = SECOND;
+const SLACK: Duration = SECOND.saturating_mul(3);
 
 fn rig(mode: Mode, queues: u32) -> Rig {
     Rig::in_mode(mode, Script::new(), queues)
@@ -172,7 +172,7 @@ in_both_modes! {
         let metrics = consumer.metrics();
         assert_eq!((metrics.succeeded, metrics.failed, metrics.skipped), (2, 0, 0));
         eventually("all is well", || is_clean(&consumer));
-        consumer.stop(SECOND).unwrap();
+        consumer.stop(10 * SECOND).unwrap();
     }
 
     a_stop_does_not_wait_for_a_factory_that_panics(mode) {

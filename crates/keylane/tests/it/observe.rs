@@ -43,7 +43,7 @@ fn lag_is_never_negative_and_absent_where_it_is_unknown() {
     rig.produce(q(2), "K");
     rig.wait_for_commit(q(2), 501);
     eventually("q2's lag", || lag(2) == Some(0));
-    consumer.stop(SECOND).unwrap();
+    consumer.stop(10 * SECOND).unwrap();
 }
 
 #[test]
@@ -83,7 +83,7 @@ fn a_call_that_does_not_return_is_an_event_and_a_state_of_health() {
     let builder = rig.builder().shards(1).stall_after(50 * MS);
     let consumer = builder.start(listener).unwrap();
     let event = rig.events.wait_for("the stall", |event| matches!(event, Event::Stalled { .. }));
-    let expected = "it/0: the call for offset 0, key \"stuck\", on shard 0 has been running for ";
+    let expected = "the call for it/0 offset 0, key \"stuck\", on shard 0 does not return, for ";
     assert!(event.to_string().starts_with(expected), "{event}");
     let reason = "the call for it/0 offset 0, key \"stuck\", on shard 0 does not return".to_owned();
     assert_eq!(problems(&consumer), [reason]);
@@ -108,7 +108,8 @@ fn a_ticket_that_stays_open_is_an_event_too() {
     let builder = rig.builder().shards(1).stall_after(50 * MS);
     let consumer = builder.start(listener).unwrap();
     let event = rig.events.wait_for("the stall", |event| matches!(event, Event::Stalled { .. }));
-    assert!(event.to_string().contains("offset 0, key \"K\", on shard 0"), "{event}");
+    let expected = "the ticket for it/0 offset 0, key \"K\", is not settled, for ";
+    assert!(event.to_string().starts_with(expected), "{event}");
     let ticket = tickets.all()[0].lock().take().expect("the ticket");
     rig.finish(q(0), 0, ticket);
     rig.wait_for_commit(q(0), 1);

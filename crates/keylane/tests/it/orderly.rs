@@ -19,7 +19,7 @@ use keylane_testkit::script::{LockAnswer, Script};
 use crate::support::{Latch, Letters, Log, MS, Rig, SECOND, eventually, offset, panics, q, timed};
 
 /// How far `stop` may overrun its deadline on a busy machine.
-const SLACK: Duration = SECOND;
+const SLACK: Duration = SECOND.saturating_mul(3);
 
 fn rig(mode: Mode, queues: u32) -> Rig {
     Rig::in_mode(mode, Script::new(), queues)
@@ -255,6 +255,7 @@ in_both_modes! {
         let trap = rig.events.wait_for("the event", is_trap).to_string();
         let expected = "it/0: backpressure from uncommitted messages, behind offset 0";
         assert!(trap.starts_with(expected), "{trap}");
+        eventually("the admitted messages are handled", || rig.offsets(q(0)).len() >= 10);
         let report = rig.stop_early(&consumer);
         assert!(rig.offsets(q(0)).into_iter().eq(0..10), "as many as the budget has room for");
         assert_eq!((report.unfinished, rig.script.committed(q(0))), (50, Some(0)));

@@ -113,7 +113,7 @@ fn a_routing_function_may_panic_with_anything() {
     });
     let consumer = builder.start(rig.done()).unwrap();
     rig.wait_for_commit(q(0), 2);
-    consumer.stop(SECOND).unwrap();
+    consumer.stop(10 * SECOND).unwrap();
     assert_eq!(rig.offsets(q(0)), [1], "what has no route is never handed to the listener");
     let event = rig.events.wait_for("it", |event| matches!(event, Event::Failed { .. }));
     assert!(
@@ -153,5 +153,5 @@ fn a_sink_may_panic_with_anything_and_gets_the_letter_again() {
     let consumer = builder.start(listener).unwrap();
     rig.wait_for_commit(q(0), 1);
     eventually("it is stored", || letters.stored.len() == 1);
-    consumer.stop(SECOND).unwrap();
+    consumer.stop(10 * SECOND).unwrap();
 }

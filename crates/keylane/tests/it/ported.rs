@@ -11,6 +11,13 @@ use keylane_testkit::script::Script;
 
 use crate::support::*;
 
+/// Asserts that health has the event's text, to which the event adds its age.
+fn assert_listed(consumer: &Consumer, event: &Event) {
+    let line = event.to_string();
+    let (what, _) = line.rsplit_once(", for ").unwrap();
+    assert!(problems(consumer).contains(&what.to_owned()), "{}", consumer.health());
+}
+
 #[test]
 fn keys_that_never_get_a_commit_are_reported() {
     let rig = Rig::with_queues(1);
@@ -25,7 +32,7 @@ fn keys_that_never_get_a_commit_are_reported() {
     let event = rig.events.wait_for("it", |it| matches!(it, Event::Uncommitted { .. }));
     let expected = "it/0: offset 0, key \"0\", was handled with auto-commit off";
     assert!(event.to_string().starts_with(expected), "{event}");
-    assert!(problems(&consumer).contains(&event.to_string()), "{}", consumer.health());
+    assert_listed(&consumer, &event);
     let report = consumer.stop_gracefully(PATIENCE).unwrap();
     assert_eq!((report.uncommitted, report.redelivered), (18, 2));
     let expected = "; 18 were handled with auto-commit off and never committed";
@@ -43,7 +50,7 @@ fn a_listener_that_never_commits_is_reported() {
         });
         let consumer = rig.mode_builder().stall_after(50 * MS).start(listener).unwrap();
         let event = rig.events.wait_for("it", |event| matches!(event, Event::Uncommitted { .. }));
-        assert!(problems(&consumer).contains(&event.to_string()), "{}", consumer.health());
+        assert_listed(&consumer, &event);
         consumer.stop(PATIENCE).unwrap();
     }
 }

@@ -232,7 +232,7 @@ fn a_reset_while_messages_wait_to_retry_drops_them() {
     let metrics = consumer.metrics();
     assert_eq!((metrics.lanes_held, metrics.in_flight), (0, 0));
     assert!(is_clean(&consumer), "{}", consumer.health());
-    consumer.stop(100 * MS).unwrap();
+    consumer.stop(10_000 * MS).unwrap();
 }
 
 #[test]

@@ -68,7 +68,7 @@ fn a_key_that_waits_to_retry_is_seen_in_health_and_in_what_holds() {
     assert!(failed.to_string().starts_with(expected), "{failed}");
     eventually("the other key", || consumer.metrics().succeeded == 1);
     let reason = "shard 0: 1 key waits for a retry: it/0 offset 0, key \"0\", failed 1 times: \
-                  the account is locked (`Consumer::unblock` or `keylane unblock` ends the wait)";
+                  the account is locked (in a service, `keylane unblock` ends the wait)";
     assert_eq!(problems(&consumer), [reason.to_owned()]);
     let [holding] = &consumer.holding()[..] else { panic!("{:?}", consumer.holding()) };
     assert_eq!((holding.queue, holding.offset, holding.shard), (q(0), offset(0), Some(0)));
@@ -98,7 +98,7 @@ fn exhausted_attempts_may_skip() {
     assert_eq!(skipped.to_string(), expected);
     let metrics = consumer.metrics();
     assert_eq!((metrics.failed, metrics.skipped, metrics.succeeded), (3, 1, 1));
-    consumer.stop(SECOND).unwrap();
+    consumer.stop(10 * SECOND).unwrap();
     assert_eq!(rig.offsets(q(0)), [0, 0, 0, 1]);
 }
 
@@ -131,7 +131,7 @@ fn attempts_in_earlier_processes_count_where_the_source_reports_them() {
     let listener = rig.each(|_, _| Err("never".into()));
     let consumer = rig.builder().failure(three(Exhausted::Skip)).start(listener).unwrap();
     rig.wait_for_commit(q(0), 1);
-    consumer.stop(SECOND).unwrap();
+    consumer.stop(10 * SECOND).unwrap();
     let attempts: Vec<_> = rig.calls.all().iter().map(|seen| seen.attempt).collect();
     assert_eq!(attempts, [3], "the third one is the last");
 }

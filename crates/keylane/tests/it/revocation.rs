@@ -163,6 +163,17 @@ fn by_default_a_revocation_does_not_wait_beyond_the_call_timeout() {
 }
 
 #[test]
+fn a_stop_does_not_wait_for_a_call_that_has_timed_out() {
+    let rig = Rig::with_queues(1);
+    let (consumer, latch) = start_call(&rig, |builder| builder.call_timeout(100 * MS));
+    let error = consumer.stop(4 * PATIENCE).unwrap_err();
+    let report = error.report().unwrap();
+    assert!(report.took < PATIENCE, "{report}");
+    assert_eq!((report.abandoned.len(), report.unfinished), (1, 1), "{report}");
+    latch.open();
+}
+
+#[test]
 fn health_reports_a_long_handover_until_the_queue_is_released() {
     let rig = Rig::with_queues(1);
     let (consumer, latch) =

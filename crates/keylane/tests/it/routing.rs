@@ -213,7 +213,7 @@ fn route_threads_survive_errors_and_panics_and_need_a_function() {
     rig.wait_for_commit(q(0), 100);
     assert_eq!((consumer.metrics().succeeded, consumer.metrics().skipped), (98, 2));
     assert!(rig.offsets(q(0)).iter().all(|offset| ![20, 30].contains(offset)));
-    consumer.stop(SECOND).unwrap();
+    consumer.stop(10 * SECOND).unwrap();
 }
 
 #[test]
@@ -238,7 +238,7 @@ fn a_routing_function_that_fails_is_a_failed_attempt() {
     });
     let consumer = builder.start(rig.done()).unwrap();
     rig.wait_for_commit(q(0), 6);
-    consumer.stop(SECOND).unwrap();
+    consumer.stop(10 * SECOND).unwrap();
     let mut called = rig.offsets(q(0));
     called.sort_unstable();
     assert_eq!(called, [0, 1, 4, 5]);

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use keylane::source::{
-    Commit, Committed, FetchLimits, QueueId, SeekTo, Source, SourceError, SourceEvent, SourceWaker,
-};
+use keylane::source::{Committed, FetchLimits, QueueId, SourceError, SourceEvent};
 use keylane::{Consumer, Event, Outcome, listen};
+use keylane_source::wrapper::{EmptySource, Wrapper};
 use keylane_testkit::script::Call;
 
 use crate::support::{
@@ -156,12 +155,21 @@ struct Bad {
     assigns: Option<QueueId>,
     panics: bool,
     hangs: Option<Latch>,
+    empty: EmptySource,
 }
 
-impl Source for Bad {
-    fn prepare(&mut self, _: &keylane::source::Preparation) {}
+impl Wrapper for Bad {
+    type Inner = EmptySource;
 
-    fn poll(
+    fn inner(&self) -> &EmptySource {
+        &self.empty
+    }
+
+    fn inner_mut(&mut self) -> &mut EmptySource {
+        &mut self.empty
+    }
+
+    fn wrap_poll(
         &mut self,
         _: FetchLimits,
         wait: Duration,
@@ -181,63 +189,6 @@ impl Source for Bad {
             latch.pass();
         }
         Ok(())
-    }
-    fn seek(&mut self, _: QueueId, _: SeekTo) {}
-    fn pause(&mut self, _: QueueId) {}
-    fn resume(&mut self, _: QueueId) {}
-    fn commit(&mut self, _: Commit) {}
-    fn look_up_committed(&mut self, _: QueueId) {}
-    fn settle_start(&mut self, _: QueueId, _: SeekTo) {}
-    fn release(&mut self, _: QueueId) {}
-    fn waker(&self) -> SourceWaker {
-        SourceWaker::noop()
-    }
-    fn close(&mut self, _: Duration, _: &mut Vec<SourceEvent>) -> Result<(), SourceError> {
-        Ok(())
-    }
-
-    fn info(&self) -> keylane_source::SourceInfo {
-        keylane_source::SourceInfo::default()
-    }
-
-    fn queue_info(&self, _: QueueId) -> keylane_source::QueueInfo {
-        keylane_source::QueueInfo::default()
-    }
-
-    fn default_order(&self) -> Option<std::sync::Arc<dyn keylane_source::DefaultOrder>> {
-        None
-    }
-
-    fn confirm_end(&mut self) -> Result<bool, SourceError> {
-        Ok(true)
-    }
-
-    fn status(&self) -> keylane_source::SourceStatus {
-        keylane_source::SourceStatus::Working
-    }
-
-    fn revoke_time(&mut self, wanted: Duration) -> Duration {
-        wanted
-    }
-
-    fn traffic(&self) -> keylane_source::Traffic {
-        keylane_source::Traffic::default()
-    }
-
-    fn locks(&mut self) -> Option<&mut dyn keylane_source::QueueLocks> {
-        None
-    }
-
-    fn transactions(&mut self) -> Option<&mut dyn keylane_source::Transactions> {
-        None
-    }
-
-    fn output_sink(&mut self) -> Option<&mut dyn keylane_source::OutputSink> {
-        None
-    }
-
-    fn tracer(&self) -> Option<std::sync::Arc<dyn keylane_source::MessageTracer>> {
-        None
     }
 }
 
@@ -293,7 +244,7 @@ fn a_source_that_does_not_return_is_seen_and_the_consumer_is_not_live() {
     assert!(health.starts_with("hangs: the source thread is blocked by the source"), "{health}");
     latch.open();
     eventually("it is live again", || consumer.health().live);
-    consumer.stop(SECOND).unwrap();
+    consumer.stop(10 * SECOND).unwrap();
 }
 
 #[test]
@@ -314,7 +265,7 @@ fn a_look_up_that_is_never_answered_is_seen() {
     events.wait_until("it is said again", |all| {
         all.iter().filter(|event| matches!(event, Event::NotRead { .. })).count() > 1
     });
-    let report = consumer.stop(SECOND).unwrap();
+    let report = consumer.stop(10 * SECOND).unwrap();
     let why = report.queues[0].not_read.as_deref();
     assert_eq!(why, Some("it waited for its committed offset"));
 }

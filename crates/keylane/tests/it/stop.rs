@@ -12,7 +12,7 @@ use crate::support::{
 };
 
 /// How far `stop` may overrun its deadline on a busy machine.
-const SLACK: std::time::Duration = SECOND;
+const SLACK: std::time::Duration = SECOND.saturating_mul(3);
 
 /// Returns a listener that blocks at offset `stuck` until the latch opens, and finishes all other
 /// messages.

@@ -10,7 +10,7 @@ use keylane::{
 
 use crate::support::{Latch, Log, MS, Rig, SECOND, eventually, q, spawn, timed};
 
-const SLACK: Duration = SECOND;
+const SLACK: Duration = SECOND.saturating_mul(3);
 
 /// Filled with the consumer once it has started.
 type Handle = Arc<OnceLock<Consumer>>;

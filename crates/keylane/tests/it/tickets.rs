@@ -80,7 +80,7 @@ fn spread_messages_wait_for_nobodys_ticket() {
     let both = [take(&tickets, 0, 0), take(&tickets, 1, 0)];
     both.into_iter().for_each(Ticket::done);
     (0..2).for_each(|index| rig.wait_for_commit(q(index), 1));
-    consumer.stop(SECOND).unwrap();
+    consumer.stop(10 * SECOND).unwrap();
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn a_ticket_that_fails_or_is_dropped_is_a_failed_attempt() {
         "the listener requested a retry",
     ];
     assert!(errors.eq((1..).zip(expected.map(str::to_owned))));
-    consumer.stop(SECOND).unwrap();
+    consumer.stop(10 * SECOND).unwrap();
 }
 
 #[test]
@@ -123,7 +123,7 @@ fn a_ticket_may_be_settled_before_its_call_returns() {
     let consumer = rig.builder().start(listener).unwrap();
     rig.wait_for_commit(q(0), 3);
     assert_eq!(rig.offsets(q(0)), [0, 1, 2]);
-    consumer.stop(SECOND).unwrap();
+    consumer.stop(10 * SECOND).unwrap();
 }
 
 #[test]
@@ -167,7 +167,7 @@ fn a_ticket_of_a_queue_that_was_taken_away_is_counted_and_closes_its_key_until_t
     assert_eq!(consumer.metrics().stale_completions, 1);
     rig.finish(q(0), 0, again);
     rig.wait_for_commit(q(0), 1);
-    consumer.stop(SECOND).unwrap();
+    consumer.stop(10 * SECOND).unwrap();
 }
 
 #[test]

@@ -95,8 +95,7 @@ fn a_pause_is_logged_measured_and_becomes_a_problem() {
     assert!(!consumer.metrics().paused && !kinds(&consumer).contains(&ProblemKind::Paused));
 
     consumer.pause_queue(q(0)).unwrap();
-    let remedy = "`Consumer::resume_queue` (in a service, `keylane resume`)";
-    let paused = format!("it/0: paused on request, until {remedy}");
+    let paused = "it/0: paused on request (in a service, until `keylane resume`)".to_owned();
     eventually("the queue", || problems(&consumer).contains(&paused));
     rig.stop(&consumer);
 }
@@ -111,7 +110,7 @@ fn a_long_postponement_is_logged_and_is_a_problem_until_it_ends() {
     });
     let consumer = rig.builder().shards(1).stall_after(50 * MS).start(listener).unwrap();
     let event = rig.events.wait_for("it", |it| matches!(it, Event::StillPostponed { keys: 2, .. }));
-    assert!(event.to_string().starts_with("it/0: offset 0, key \"A\": postponed for"), "{event}");
+    assert!(event.to_string().starts_with("it/0: offset 0, key \"A\": postponed ("), "{event}");
     eventually("the problem", || kinds(&consumer).contains(&ProblemKind::Postponed));
     latch.open();
     eventually("its end", || !kinds(&consumer).contains(&ProblemKind::Postponed));

@@ -6,6 +6,7 @@ use super::VARIABLE;
 use crate::ci::Done;
 use crate::ci::go::with_go_server;
 use crate::ci::nextest;
+use crate::integration::LAB;
 use crate::integration::selection::Selection;
 use crate::outcome::Ended;
 
@@ -16,12 +17,12 @@ const TESTS: Selection = &[
     "topic_client::",
     "engine::backfill::",
     "engine::crashes::",
-    "engine::processes::",
+    "groups::kafka",
     "engine::topics::",
     // Leave out the output tests that wait for the first commit of a fixed assignment. These tests
     // cannot pass, because kfake fails the offset lookup of a group that does not exist yet.
-    "outputs_are_stored_while_a_group",
-    "engine::outputs::each_output_is_stored_once_while_the_producer",
+    "kafka::outputs_are_stored_while_a_group",
+    "once_while_its_producer_is_fenced",
     // kfake is not configured to compact, and it accepts invalid topic names.
     "--skip",
     "compaction",
@@ -34,7 +35,7 @@ const TESTS: Selection = &[
 
 pub(super) fn test() -> Ended<Done> {
     with_go_server("xtask/src/integration/kafka/kfake", |address| {
-        let mut tests = nextest::binary("keylane-kafka::it")?;
+        let mut tests = nextest::binaries(&["keylane-kafka::it", LAB])?;
         tests.env(VARIABLE, address).args(TESTS).env(nextest::THREADS, "4");
         nextest::run(tests)
     })

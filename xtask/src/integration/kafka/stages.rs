@@ -12,7 +12,9 @@ use crate::integration::{tests, with_broker, with_java};
 use crate::outcome::Ended;
 
 pub(crate) fn shared(depth: Depth) -> Ended<Done> {
-    with_broker("kafka-shared", Place::usual(Broker::Kafka), |running, _| test_at(running, depth))
+    with_broker("kafka-shared", Place::usual(Broker::Kafka), |running, place| {
+        test_at(running, place, depth)
+    })
 }
 
 pub(crate) fn state(_: Depth) -> Ended<Done> {

@@ -4,7 +4,7 @@ use xtask::brokers::{Access, Broker, Place, RocketmqVersion, Running};
 
 use super::{SECURE, UPGRADE, repeat, test_at, test_topologies};
 use crate::ci::{Depth, Done, nextest};
-use crate::integration::{must_pass_at, with_broker};
+use crate::integration::{LAB, must_pass_at, with_broker};
 use crate::outcome::Ended;
 
 pub(crate) fn shared(version: RocketmqVersion, depth: Depth) -> Ended<Done> {
@@ -14,8 +14,11 @@ pub(crate) fn shared(version: RocketmqVersion, depth: Depth) -> Ended<Done> {
 /// Runs the fault matrix on mock brokers. It has no short form, because the stage `scenarios`
 /// already runs a sample.
 pub(crate) fn mock_faults(depth: Depth) -> Ended<Done> {
-    let mut faults = nextest::binary("keylane-rocketmq::faults")?;
-    faults.env(nextest::THREADS, "1").envs(nextest::SHOW_OUTPUT);
+    let mut faults = nextest::binaries(&[LAB, "keylane-rocketmq::it"])?;
+    faults
+        .args(["matrix::rocketmq::", "planted::"])
+        .env(nextest::THREADS, "1")
+        .envs(nextest::SHOW_OUTPUT);
     must_pass_at(faults, depth.max(Depth::Deep)).map(|()| Done::Passed)
 }
 

@@ -305,7 +305,10 @@ fn forward(mut settings: Settings, shows_request: bool, json: bool) -> Result {
     let (started, consumer) = mpsc::channel();
     let launch = launch.on_start(move |consumer| _ = started.send(Arc::clone(consumer)));
     let report = runtime.block_on(launch.into_future());
-    mismatches(&endpoint.filter, &endpoint.routes, 1).for_each(misses::Mismatch::log);
+    // The log gets the final counts, also of a job with too few messages for a problem.
+    for mismatch in mismatches(&endpoint.filter, &endpoint.routes, 1) {
+        mismatch.into_problem().log();
+    }
     // A hanging DNS lookup must not delay the exit.
     runtime.shutdown_background();
     let report = report.map_err(failure)?;
@@ -360,15 +363,9 @@ fn launch(
     let service = service.amend_dead_letters(move |letter| excerpts.add_to(letter));
     let skipping = Arc::clone(&filter);
     let service = service.skips(move |message| skipping.would_pass(message) == Some(false));
-    let unused = Arc::clone(&filter);
-    let service = service.watch_unused_filters(move || {
-        let all = unused.mismatches(misses::REPORT_AFTER);
-        all.into_iter().filter_map(misses::Mismatch::notice).collect()
-    });
-    let service = service.watch_selectors(move || {
-        mismatches(&filter, &routes, misses::REPORT_AFTER)
-            .filter_map(misses::Mismatch::problem)
-            .collect()
+    let service = service.detect_problems(move || {
+        let current = mismatches(&filter, &routes, misses::REPORT_AFTER);
+        current.chain(filter.take_ended_changes()).map(misses::Mismatch::into_problem).collect()
     });
     match batch {
         None => service.run(endpoint, endpoint::deliver),

@@ -55,3 +55,20 @@ fn windowed_keys_whose_id_is_taken_for_a_schema_id_are_a_problem() {
     assert!(get("health").contains("keys_merged"), "{}", get("health"));
     assert!(shell.output().contains("set exact_keys to true"), "{}", shell.output());
 }
+
+#[test]
+fn a_filter_that_matches_again_within_a_backlog_logs_what_it_has_skipped() {
+    let (shell, endpoint) = (Shell::new(), Endpoint::start(|_| status(200)));
+    let record = |payload| Record::new().with_key("k").with_payload(payload);
+    let mut records = vec![record(r#"{"type": "paid"}"#); 102];
+    records[1..=100].fill(record(r#"{"kind": "paid"}"#));
+    shell.fill(1, &records);
+    let command = format!(
+        "forward --log log --topic t --group g --admin false --probes false --stop-at-end \
+         --filter field:type=paid --to {}",
+        endpoint.url
+    );
+    let [_, log] = shell.run(&command, 0);
+    let line = "t: the filter matches again, after it has skipped about 100 messages that lack";
+    assert_eq!(log.matches(line).count(), 1, "{log}");
+}

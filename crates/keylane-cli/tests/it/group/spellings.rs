@@ -59,7 +59,7 @@ fn a_settings_file_or_variables_are_enough_for_every_command() {
     ] {
         run(&format!("{command} --dry-run"));
     }
-    shell.fails("limit concurrency 100000 --dry-run --config f.toml", 1, "open_max");
+    shell.fails("limit concurrency 100000 --dry-run --config f.toml", 1, "at most 1000 calls");
     run("unblock dead_letter --key broken");
     until("the letter is stored", || {
         run("status").pop().filter(|it| it["counters"]["dead_lettered"] == 1)

@@ -26,7 +26,7 @@ pub(super) fn run(mut source: impl Source, broker: &str, group: &str) {
                 shell.run(&format!("{command} {broker} --group {group} {state_topic}"), 1);
             assert!(errors.contains("(1), but they publish no status"), "{errors}");
             assert!(!errors.contains("no member is running"), "{errors}");
-            assert!(!errors.contains("blocked keys"), "{errors}");
+            assert!(!errors.contains("blocked keys:"), "{errors}");
         }
     }
     let nobody = format!("status {broker} --group {group}-other");

@@ -1,16 +1,19 @@
-//! Warns when a topic gains partitions, which moves keys between them.
+//! Reports when a topic gains partitions, which moves keys between them.
 
-/// Warns if this line of librdkafka's log reports that a topic has gained partitions.
-pub(crate) fn warn_of_growth(facility: &str, line: &str) {
+use keylane_source::{Hazard, ProblemChange, ProblemReporter};
+
+/// Reports a problem if this line of librdkafka's log says that a topic has gained partitions.
+pub(crate) fn report_growth(facility: &str, line: &str, problems: &ProblemReporter) {
     if facility == "PARTCNT"
         && let Some((topic, from, to)) = parse(line)
         && (1..to).contains(&from)
     {
-        log::warn!(
+        let text = format!(
             "kafka: the topic {topic} has grown from {from} to {to} partitions. Producers now send \
              many keys to another partition, so a key's new messages can overtake its unfinished \
              ones; see \"Add partitions\" in the Kafka guide to keep their order"
         );
+        problems.report(Hazard::KeysMoved, topic, ProblemChange::Occurred(text));
     }
 }
 

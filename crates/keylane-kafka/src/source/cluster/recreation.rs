@@ -42,9 +42,6 @@ pub(crate) struct Recreations {
     /// The latest id of each topic.
     ids: HashMap<String, String>,
     has_logged_missing_id: bool,
-    /// Whether a commit of the group had a plain id. Members of 0.1 that write those take any other
-    /// text for a deleted topic, and would replay the partition. So this member writes them too.
-    uses_plain_ids: bool,
     last_commits: HashMap<QueueId, LastCommit>,
     /// The last commits for deleted topics. Commits identify a topic by name, so they may have been
     /// stored for the recreated topic.
@@ -78,10 +75,8 @@ impl Recreations {
         Some(previous)
     }
 
-    /// Returns the topic's current id, in the form that the group's commits have.
     fn current_id(&self, topic: &str) -> Option<TopicId> {
-        let id = self.ids.get(topic)?;
-        Some(if self.uses_plain_ids { TopicId::Plain(id.clone()) } else { self.qualify(id) })
+        Some(self.qualify(self.ids.get(topic)?))
     }
 
     fn qualify(&self, topic_id: &str) -> TopicId {
@@ -191,7 +186,6 @@ impl Cluster {
     /// Records the stamp of a partition's committed offset.
     pub(crate) fn on_stamp(&mut self, state: &mut Queue, stamp: Stamp) {
         let Stamp { topic_id, last_read } = stamp;
-        self.recreations.uses_plain_ids |= matches!(topic_id, TopicId::Plain(_));
         // A mirror has its own leader epochs.
         if topic_id.shares_cluster_with(&self.recreations.qualify(NO_ID)) {
             state.history.inherit(last_read);
@@ -240,7 +234,7 @@ impl Cluster {
         if self.recreations.is_deleted(queue.topic(), &id) {
             return Some(id);
         }
-        // The form may have changed since the partition was opened.
+        // The id may have become known since the partition was opened.
         self.recreations.current_id(queue.topic()).or(Some(id))
     }
 

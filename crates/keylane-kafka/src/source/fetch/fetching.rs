@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use keylane_source::{Position, QueueId};
+use keylane_source::{Hazard, Position, ProblemChange, ProblemReporter, QueueId};
 
 use crate::config::Options;
 use crate::native::{Client, Routes, trim_heaps};
@@ -58,6 +58,7 @@ pub(super) struct Fetching {
     is_pipelined: bool,
     trim_at: Option<Instant>,
     discards: Discards,
+    problems: ProblemReporter,
     /// Whether the last round of `poll` read messages from librdkafka.
     has_read: bool,
 }
@@ -82,6 +83,7 @@ impl Fetching {
             is_pipelined: true,
             trim_at: None,
             discards: Discards::new(options.prefetch.bytes, part),
+            problems: options.problems.clone(),
             has_read: false,
         }
     }
@@ -159,7 +161,8 @@ impl Fetching {
             let lagging = claims.iter().filter(|it| it.memory > 0 || it.lag > Some(0)).count();
             let discarded = memory.saturating_sub(queues.memory());
             if let Some(warning) = self.discards.record(discarded, lagging) {
-                log::warn!("{warning}");
+                let change = ProblemChange::Occurred(warning);
+                self.problems.report(Hazard::Throughput, "discards", change);
             }
         }
         self.is_pipelined = queues.memory() < self.prefetch && !self.turns.is_heavy(&claims);

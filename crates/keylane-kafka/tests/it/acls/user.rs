@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::net::TcpStream;
 use std::path::Path;
 
-use keylane_harness::faults::{read_frame, write_frame};
+use keylane_harness::frames::{read_frame, write_frame};
 use keylane_kafka::{
     ClientProperties, KafkaProducer, KafkaProducerBuilder, KafkaSource, KafkaSourceBuilder,
 };

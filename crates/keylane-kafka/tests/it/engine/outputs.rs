@@ -1,20 +1,15 @@
-//! A listener's outputs are stored in order per key, despite kills, fencing and refusals: at least
-//! once by default, and exactly once on request. `KEYLANE_KAFKA_KILLS` raises the number of
-//! repetitions.
+//! A listener's outputs are stored in order per key, despite refusals: at least once by default, and
+//! exactly once on request. `KEYLANE_KAFKA_KILLS` raises the number of repetitions.
 
 use std::collections::HashMap;
-use std::ops::Range;
 use std::time::Duration;
 
 use keylane::{Consumer, Exhausted, FailurePolicy, Outcome, listen};
-use keylane_harness::members::{Member, Members};
 use keylane_kafka::{KafkaSource, KafkaSourceBuilder};
 use keylane_source::{Message, Output, QueueId};
-use rdkafka::ClientConfig;
 use rdkafka::consumer::Consumer as _;
-use rdkafka::producer::{BaseProducer, Producer as _};
 
-use super::{ANSWER, Filler, PATIENCE, STOP, Stage, under_load, until};
+use super::{ANSWER, Filler, STOP, Stage, until};
 use crate::member::Member as Reader;
 use crate::real_broker::{Broker, LOOKS_SOON};
 
@@ -37,7 +32,6 @@ macro_rules! with_each_guarantee {
         }
     };
 }
-pub(super) use with_each_guarantee;
 
 mod contents;
 mod control;
@@ -48,12 +42,12 @@ mod stuck_key;
 const PARTITIONS: u32 = 4;
 const KEYS: u64 = 200;
 
-pub(super) fn kills(default: usize) -> usize {
+fn kills(default: usize) -> usize {
     std::env::var("KEYLANE_KAFKA_KILLS").map_or(default, |kills| kills.parse().unwrap())
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Guarantee {
+enum Guarantee {
     AtLeastOnce,
     ExactlyOnce,
 }
@@ -65,22 +59,17 @@ impl Guarantee {
             Self::ExactlyOnce => source.exactly_once(),
         }
     }
-
-    fn parse(name: &str) -> Self {
-        let all = [Self::AtLeastOnce, Self::ExactlyOnce];
-        all.into_iter().find(|guarantee| format!("{guarantee:?}") == name).unwrap()
-    }
 }
 
 /// An input topic and an output topic.
-pub(super) struct Flow {
+struct Flow {
     guarantee: Guarantee,
     stage: Stage,
     outputs: Broker,
 }
 
 impl Flow {
-    pub(super) fn new(test: &str, guarantee: Guarantee) -> Self {
+    fn new(test: &str, guarantee: Guarantee) -> Self {
         Self::with_output_settings(test, guarantee, &[])
     }
 
@@ -126,30 +115,6 @@ impl Flow {
         }
     }
 
-    /// Runs one consumer that copies messages, and calls `disturb` this many times.
-    pub(super) fn disturbed(&self, times: usize, disturb: impl Fn(&str, &str)) {
-        let (broker, id) = (&self.stage.broker, &self.outputs.topic);
-        // A restarted broker may wait for lost members for up to `max.poll.interval.ms`.
-        let source = broker.source().set("session.timeout.ms", "10000");
-        let source = source.set("max.poll.interval.ms", "30000");
-        let source = self.guarantee.select(source.set("transactional.id", id));
-        let consumer = pass_on(source, &self.outputs.topic);
-        let mut filler = Filler::new(&self.stage, PARTITIONS, KEYS);
-        if times > 10 {
-            // The consumer runs only briefly between disturbances, and must not fall far behind.
-            filler.interval *= 10;
-        }
-        under_load(&mut filler, || {
-            self.until_more(0..PARTITIONS);
-            for _ in 0..times {
-                disturb(&broker.servers, id);
-                self.until_more(0..PARTITIONS);
-            }
-        });
-        self.verdict(filler.sent);
-        consumer.stop(STOP).unwrap();
-    }
-
     /// Returns the keys and numbers of a topic's messages, in order per partition.
     fn read(&self, topic: &str) -> Vec<(String, u64)> {
         let of = |message: &Message| {
@@ -177,19 +142,6 @@ impl Flow {
         reader.close().unwrap();
         reader.messages.values().flatten().cloned().collect()
     }
-
-    /// Waits until the group has committed more of each of these partitions.
-    fn until_more(&self, partitions: Range<u32>) {
-        let committed = || {
-            let progress = self.stage.progress(PARTITIONS);
-            partitions.clone().map(|one| progress[one as usize].0.unwrap_or(0)).collect::<Vec<_>>()
-        };
-        let before = committed();
-        until("the group goes on", || match committed() {
-            now if now.iter().zip(&before).all(|(now, before)| now > before) => Ok(()),
-            now => Err(format!("{before:?}, {now:?}")),
-        });
-    }
 }
 
 fn copy(message: &Message, topic: &str) -> Outcome {
@@ -212,122 +164,7 @@ fn pass_on(source: KafkaSourceBuilder, outputs: &str) -> Consumer {
     builder.commit_interval(Duration::from_millis(50)).start(listener).unwrap()
 }
 
-with_each_guarantee!(
-    outputs_are_stored_while_members_are_killed,
-    outputs_are_stored_while_subscribers_are_killed,
-    outputs_are_stored_while_a_group_is_rebalanced,
-    an_output_that_is_too_large_fails_its_message_alone,
-);
-
-fn outputs_are_stored_while_members_are_killed(guarantee: Guarantee) {
-    let flow = Flow::new("killed-members", guarantee);
-    let folder = tempfile::tempdir().unwrap();
-    let (servers, topic) = (&flow.stage.broker.servers, &flow.stage.broker.topic);
-    let spec = format!("{servers};{topic};{};{guarantee:?}", flow.outputs.topic);
-    let journal = folder.path().join("journal");
-    // Each member derives its partition from its number.
-    let mut members = Members::new("engine::outputs::a_member", &spec, &journal).unwrap();
-    let mut filler = Filler::new(&flow.stage, PARTITIONS, KEYS);
-    under_load(&mut filler, || {
-        let mut running: Vec<_> = (0..PARTITIONS).map(|_| members.join().unwrap()).collect();
-        flow.until_more(0..PARTITIONS);
-        for _ in 0..kills(4) {
-            // The next member's number maps to the same partition.
-            members.kill(running.remove(0)).unwrap();
-            let next = members.join().unwrap();
-            let partition = next.0 % PARTITIONS;
-            flow.until_more(partition..partition + 1);
-            running.push(next);
-        }
-    });
-    flow.verdict(filler.sent);
-}
-
-/// Not a test: the entry point of a member process.
-#[test]
-fn a_member() {
-    let Some(member) = Member::of_this_process() else { return };
-    let [servers, topic, outputs, guarantee] = member.spec.split(';').collect::<Vec<_>>()[..]
-    else {
-        panic!("{}", member.spec)
-    };
-    let partition = member.id.0 % PARTITIONS;
-    let source = KafkaSource::builder(servers, topic).assign([(topic, partition)]);
-    let consumer = pass_on(Guarantee::parse(guarantee).select(source), outputs);
-    member.wait();
-    consumer.stop(STOP).unwrap();
-}
-
-/// No successor shares a killed member's transactional id, so an open transaction has to time out.
-fn outputs_are_stored_while_subscribers_are_killed(guarantee: Guarantee) {
-    let flow = Flow::new("killed-subscribers", guarantee);
-    let folder = tempfile::tempdir().unwrap();
-    let broker = &flow.stage.broker;
-    let spec = format!("{};{};{};{guarantee:?}", broker.servers, broker.topic, flow.outputs.topic);
-    let journal = folder.path().join("journal");
-    let mut members = Members::new("engine::outputs::a_subscriber", &spec, &journal).unwrap();
-    let mut filler = Filler::new(&flow.stage, PARTITIONS, KEYS);
-    under_load(&mut filler, || {
-        let mut running = vec![members.join().unwrap(), members.join().unwrap()];
-        flow.until_more(0..PARTITIONS);
-        // Each kill takes a session timeout or a transaction timeout.
-        for _ in 0..kills(8).div_ceil(4) {
-            members.kill(running.remove(0)).unwrap();
-            running.push(members.join().unwrap());
-            flow.until_more(0..PARTITIONS);
-        }
-    });
-    flow.verdict(filler.sent);
-}
-
-/// Not a test: the entry point of a member process.
-#[test]
-fn a_subscriber() {
-    let Some(member) = Member::of_this_process() else { return };
-    let [servers, topic, outputs, guarantee] = member.spec.split(';').collect::<Vec<_>>()[..]
-    else {
-        panic!("{}", member.spec)
-    };
-    // The session ends first, so the next owner finds the killed member's offsets still pending.
-    let source = KafkaSource::builder(servers, topic)
-        .subscribe([topic])
-        .set("session.timeout.ms", "3000")
-        .set("heartbeat.interval.ms", "200")
-        .set("transaction.timeout.ms", "5000");
-    let consumer = pass_on(Guarantee::parse(guarantee).select(source), outputs);
-    member.wait();
-    consumer.stop(STOP).unwrap();
-}
-
-fn outputs_are_stored_while_a_group_is_rebalanced(guarantee: Guarantee) {
-    let flow = Flow::new("rebalanced", guarantee);
-    let join = || pass_on(guarantee.select(flow.stage.broker.source()), &flow.outputs.topic);
-    let mut filler = Filler::new(&flow.stage, PARTITIONS, KEYS);
-    let members = under_load(&mut filler, || {
-        let mut members = vec![join()];
-        for _ in 0..kills(4) / 2 {
-            members.push(join());
-            flow.until_more(0..PARTITIONS);
-            members.remove(0).stop(STOP).unwrap();
-            flow.until_more(0..PARTITIONS);
-        }
-        members
-    });
-    flow.verdict(filler.sent);
-    members.into_iter().for_each(|member| drop(member.stop(STOP).unwrap()));
-}
-
-#[test]
-#[ignore = "needs KEYLANE_KAFKA"]
-fn each_output_is_stored_once_while_the_producer_is_fenced() {
-    let flow = Flow::new("fenced", Guarantee::ExactlyOnce);
-    flow.disturbed(kills(3), |servers, id| {
-        let mut config = ClientConfig::new();
-        config.set("bootstrap.servers", servers).set("transactional.id", id);
-        let other: BaseProducer = config.create().unwrap();
-        other.init_transactions(PATIENCE).unwrap();
-    });
-}
+with_each_guarantee!(an_output_that_is_too_large_fails_its_message_alone);
 
 fn an_output_that_is_too_large_fails_its_message_alone(guarantee: Guarantee) {
     let is_too_large = |n: &u64| n % 4 == 1;

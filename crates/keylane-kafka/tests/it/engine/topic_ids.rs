@@ -77,10 +77,10 @@ fn a_commit_from_another_cluster_is_valid() {
     assert_eq!(stage.consume(stage.assigned()), 1_000);
 }
 
-/// A member of 0.1 with `commit_topic_ids` replays a partition whose id has another form.
+/// Release 0.1 wrote plain ids with its option `commit_topic_ids`.
 #[test]
 #[ignore = "needs KEYLANE_KAFKA"]
-fn a_group_with_plain_ids_keeps_that_form() {
+fn a_plain_id_is_read_and_replaced_by_a_qualified_one() {
     let stage = Stage::new("plain-id", 1, &[]);
     stage.recreate_with_commit(";topic-id=q1Sh+9/ISia_zwGINzRvyQ");
     assert_eq!(stage.consume(stage.assigned()), 1_000);
@@ -88,5 +88,5 @@ fn a_group_with_plain_ids_keeps_that_form() {
     assert_eq!(stage.consume(stage.assigned()), 7);
     let metadata = stage.metadata();
     let id = metadata.strip_prefix(";topic-id=").unwrap();
-    assert!(id.len() == 22 && !id.contains('.'), "{id}");
+    assert!(id.len() == 22 && id.starts_with('.'), "{id}");
 }

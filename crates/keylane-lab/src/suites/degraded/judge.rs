@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::Run;
 use super::case::{Bottleneck, Case, Condition, Incident};
 use crate::brokers::Route;
+use crate::judge::Symptom::{Overlap, Reordered, Repeat};
 use xtask::brokers::Broker;
 
 const SHARE_MIN: f64 = 0.85;
@@ -76,9 +77,9 @@ pub(super) fn misses(run: &Run) -> Vec<String> {
     let mut misses = Vec::new();
     for (what, count, bound) in [
         ("lost messages", usize::try_from(measured.lost).unwrap_or(usize::MAX), Some(0)),
-        ("overlaps", measured.faults.overlaps, Some(0)),
-        ("calls out of order", measured.faults.reordered, Some(0)),
-        ("repeats", measured.faults.repeats, bounds.repeats),
+        ("overlaps", measured.faults[Overlap], Some(0)),
+        ("calls out of order", measured.faults[Reordered], Some(0)),
+        ("repeats", measured.faults[Repeat], bounds.repeats),
         (
             "repeats of healthy queues before the deploy",
             measured.early_repeats,
@@ -119,7 +120,7 @@ mod tests {
     use super::super::case::select;
     use super::super::measures::Measured;
     use super::*;
-    use crate::judge::Faults;
+    use crate::judge::Findings;
 
     fn misses_of(pattern: &str, measured: Measured) -> Vec<String> {
         let case = select(Broker::Rocketmq, &[pattern.to_owned()], false).unwrap()[0];
@@ -128,7 +129,7 @@ mod tests {
 
     #[test]
     fn a_collapse_fails_keylane_and_not_the_other_client() {
-        let faults = Faults { repeats: 1, ..Faults::default() };
+        let faults = Findings::of(&[(Repeat, 1)]);
         let collapse =
             Measured { share: Some(0.84), lost_locks: Some(2), faults, ..Measured::default() };
         let expected = [
@@ -144,7 +145,7 @@ mod tests {
 
     #[test]
     fn a_kill_excuses_repeats_but_no_loss_disorder_or_unreadiness() {
-        let faults = Faults { repeats: 9_000, overlaps: 1, reordered: 2 };
+        let faults = Findings::of(&[(Repeat, 9_000), (Overlap, 1), (Reordered, 2)]);
         let not_ready = Some(Duration::from_secs(31));
         let expected = [
             "3 lost messages, but the bound is 0",

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use super::case::{Case, Condition, Incident};
 use super::traffic::Traffic;
-use crate::judge::{Faults, between};
+use crate::judge::Symptom::{Overlap, Reordered, Repeat};
+use crate::judge::{Findings, between};
 use crate::members::Report;
-use keylane_lab_member::Call;
+use crate::protocol::Call;
 
 /// A period, in microseconds since 1970.
 #[derive(Debug, Clone, Copy, Default)]
@@ -39,7 +40,7 @@ pub(super) struct Observed {
 pub(super) struct Measured {
     /// The messages that never had a successful call.
     pub(super) lost: u64,
-    pub(super) faults: Faults,
+    pub(super) faults: Findings,
     /// The repeats before the deploy, in queues whose broker is healthy and reachable.
     pub(super) early_repeats: usize,
     /// The longest stall of such a queue.
@@ -96,8 +97,8 @@ impl Observed {
             let mut calls: Vec<_> = reports.iter().flat_map(|it| &it.calls).copied().collect();
             let is_early = |call: &&Call| call.start_us < steady.to_us && is_healthy(call.queue);
             let early = calls.iter().filter(is_early);
-            measured.early_repeats += Faults::among(early.copied().collect()).repeats;
-            measured.faults += Faults::among(calls.clone());
+            measured.early_repeats += Findings::among(early.copied().collect())[Repeat];
+            measured.faults += Findings::among(calls.clone());
             if case.has_stuck_key() {
                 calls.retain(|call| call.key != 0);
             }
@@ -190,7 +191,7 @@ impl fmt::Display for Stall {
 impl fmt::Display for Measured {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { lost, early_repeats, stall, live_wait, log_lines, .. } = self;
-        let Faults { repeats, overlaps, reordered } = self.faults;
+        let [repeats, overlaps, reordered] = [Repeat, Overlap, Reordered].map(|it| self.faults[it]);
         write!(f, "{lost} lost, {reordered} out of order, {overlaps} overlaps, ")?;
         write!(f, "{repeats} repeats ({early_repeats} of healthy queues before the deploy); ")?;
         write!(f, "stall {stall}; live wait {live_wait:.1?}; {log_lines} log lines")?;

@@ -12,10 +12,12 @@ use std::time::{Duration, Instant};
 use super::case::{Bottleneck, Case, Condition, Incident};
 use super::measures::{Measured, Observed, Span};
 use super::traffic::Traffic;
-use crate::brokers::Brokers;
-use crate::links::{Link, Relay, SlowPulls};
-use crate::members::{Client, ClientIds, Group, Launcher, MemberId, Pace, SHARDS, Setup, signal};
-use keylane_lab_member::{Program, Work, now_us};
+use crate::brokers::{Brokers, Node};
+use crate::links::{Fault, Link, Relay, Target};
+use crate::members::{
+    Client, ClientIds, Frozen, Group, Launcher, MemberId, Pace, SHARDS, Seat, Setup,
+};
+use crate::protocol::{Program, Work, now_us};
 use xtask::brokers::Broker;
 use xtask::outcome::{Ended, Failure};
 
@@ -25,7 +27,8 @@ const STEADY: Duration = Duration::from_secs(60);
 /// The bandwidth before a link narrows, and how long it lasts.
 const WIDE: (u32, Duration) = (100, Duration::from_secs(6));
 const REPAIRED_MEGABITS: u32 = 1_000;
-const SLOW_PULLS: SlowPulls = SlowPulls { percent: 80, delay: Duration::from_millis(1_500) };
+/// The percentage of slow pulls, and their delay.
+const SLOW_PULLS: (u32, Duration) = (80, Duration::from_millis(1_500));
 /// The most messages in a response of a RocketMQ broker with default settings.
 const PULL_MESSAGES: f64 = 32.0;
 const CONNECTIONS_MAX: usize = 8;
@@ -204,7 +207,7 @@ impl<'a> Script<'a> {
         self.set_kafka_quota(REPAIRED_MEGABITS)?;
         for relay in &self.relays {
             relay.limit_connections(usize::MAX);
-            relay.delay_pulls(None);
+            relay.heal();
         }
         let span = Span { from_us, to_us: now_us() };
         let capacity = self.capacity(bottleneck);
@@ -215,7 +218,7 @@ impl<'a> Script<'a> {
     fn capacity(&self, bottleneck: Bottleneck) -> Option<f64> {
         if bottleneck == Bottleneck::SlowReads {
             let shape = self.case.shape();
-            let pull = BOTTLENECK_ROUND_TRIP + SLOW_PULLS.delay * SLOW_PULLS.percent / 100;
+            let pull = BOTTLENECK_ROUND_TRIP + SLOW_PULLS.1 * SLOW_PULLS.0 / 100;
             let bytes = f64::from(shape.queues) * PULL_MESSAGES * shape.bytes as f64;
             return Some(bytes / pull.as_secs_f64());
         }
@@ -246,7 +249,9 @@ impl<'a> Script<'a> {
         if !has_kafka_quota(&self.case) {
             return Ok(());
         }
-        self.stage.brokers.set_quota(&self.groups[0].program().group, megabits)
+        self.stage
+            .brokers
+            .set_quota(&self.groups[0].program().group, f64::from(megabits) * 125_000.0)
     }
 
     /// Lets the measurement end just after a response rather than just before. One Kafka response
@@ -286,7 +291,7 @@ impl<'a> Script<'a> {
             } else if time == stop {
                 self.stop_old_member()?;
             } else if matches!(incident, Incident::Cut | Incident::Hole) {
-                self.relays[0].mend();
+                self.relays[0].heal();
                 repaired_us = Some(now_us());
             }
         }
@@ -315,9 +320,10 @@ impl<'a> Script<'a> {
             relay.limit_connections(CONNECTIONS_MAX);
         }
         if self.case.condition == SLOW_READS {
-            relay.delay_pulls(Some(SLOW_PULLS));
+            relay.inject(Target::Share("Pull".to_owned(), SLOW_PULLS.0), Fault::Slow(SLOW_PULLS.1));
         }
-        let member = self.groups[group].start_at(&relay.address(), Pace::OfCase);
+        let seat = Seat { address: relay.address(), ..self.groups[group].next_seat() };
+        let member = self.groups[group].start_in(&seat);
         self.relays.push(relay);
         member
     }
@@ -336,7 +342,6 @@ fn has_kafka_quota(case: &Case) -> bool {
 
 fn setup(name: String, case: &Case, stage: Stage<'_>) -> Setup {
     let program = Program {
-        topics: stage.traffic.topics().names(),
         work: Work {
             call: case.call(),
             failing_keys: case.has_stuck_key().into(),
@@ -349,43 +354,33 @@ fn setup(name: String, case: &Case, stage: Stage<'_>) -> Setup {
         keyed_queues: Some(case.shape().all_queues()),
         // Kafka's quotas apply to a client id.
         client_ids: if has_kafka_quota(case) { ClientIds::OfGroup } else { ClientIds::Default },
-        ..Setup::new(name, case.client, program)
+        ..Setup::new(name, case.client, stage.traffic.topics().subscribe(program))
     }
 }
 
 /// Takes the troubled broker away and brings it back, if that is the case's condition.
 pub(super) fn run_outage(case: &Case, stage: Stage<'_>, start: Instant) -> Ended {
-    let (incident, name) = match case.condition {
-        Condition::Incident(incident @ Incident::Hung) => (incident, "STOP"),
-        Condition::Incident(incident @ Incident::Killed) => (incident, "KILL"),
-        Condition::Incident(incident @ Incident::Restarted) => (incident, "TERM"),
-        _ => return Ok(()),
-    };
-    let pid = stage.brokers.troubled_pid()?;
+    let Condition::Incident(incident) = case.condition else { return Ok(()) };
+    if !incident.is_outage() {
+        return Ok(());
+    }
     stage.traffic.set_paused(true);
-    signal(name, pid)?;
-    sleep_until(start, Schedule::of(incident).repair);
+    let repair = Schedule::of(incident).repair;
     if incident == Incident::Hung {
-        signal("CONT", pid)?;
+        let frozen = stage.brokers.pids(Node::Troubled)?.into_iter().map(Frozen::new);
+        let _frozen = frozen.collect::<Ended<Vec<_>>>()?;
+        sleep_until(start, repair);
     } else {
-        wait_for_exit(pid)?;
-        stage.brokers.start_troubled()?;
+        stage
+            .brokers
+            .end(Node::Troubled, if incident == Incident::Killed { "KILL" } else { "TERM" })?;
+        sleep_until(start, repair);
+        stage.brokers.up()?;
     }
     stage.repaired_us.get_or_init(now_us);
     // A broker that has been hanging first works through the requests that have piled up.
     thread::sleep(Duration::from_secs(5));
     stage.traffic.set_paused(false);
-    Ok(())
-}
-
-fn wait_for_exit(pid: u32) -> Ended {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while signal("0", pid).is_ok() {
-        if Instant::now() >= deadline {
-            return Err(Failure::other("stop a broker", "it does not exit"));
-        }
-        thread::sleep(Duration::from_millis(500));
-    }
     Ok(())
 }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::Run;
 use super::measures::Measured;
+use crate::judge::Symptom::{Overlap, Reordered, Repeat};
 
 const HEADER: &str = "\
 | condition | consumer | lost | out of order | overlaps | repeats | stall, s | after repair, s | \
@@ -26,9 +27,9 @@ fn cells(measured: &Measured) -> [String; 11] {
     let optional = |cell: Option<String>| cell.unwrap_or_else(|| "-".to_owned());
     [
         measured.lost.to_string(),
-        measured.faults.reordered.to_string(),
-        measured.faults.overlaps.to_string(),
-        measured.faults.repeats.to_string(),
+        measured.faults[Reordered].to_string(),
+        measured.faults[Overlap].to_string(),
+        measured.faults[Repeat].to_string(),
         seconds(measured.stall.length),
         optional(measured.recovery.map(|stall| seconds(stall.length))),
         seconds(measured.live_wait),

@@ -12,6 +12,7 @@ use xtask::outcome::Ended;
 
 use crate::brokers::{Brokers, Placement, Record, Topics};
 use crate::driver::concurrency::while_repeating;
+use crate::judge::Expect;
 
 const KEYS_PER_QUEUE: u64 = 250;
 /// How often each live queue gets a message.
@@ -56,15 +57,15 @@ impl Shape {
 
 impl<'a> Traffic<'a> {
     pub(super) fn create(brokers: &'a dyn Brokers, shape: Shape) -> Ended<Self> {
-        let topics = Topics::create(brokers, &[shape.queues, shape.live_queues], shape.placement)?;
+        let topics = Topics::create(
+            brokers,
+            &[shape.queues, shape.live_queues].map(|it| (it, shape.placement)),
+        )?;
         let traffic = Self { shape, topics, is_paused: false.into() };
-        // Kafka does not check the sequence of a producer's first batches. While a new partition's
-        // leader starts, a second batch could overtake the first.
         if shape.is_burst {
             traffic.append(0..shape.queues, 1, LIVE_BYTES)?;
         } else {
-            traffic.append(0..shape.queues, 1, shape.bytes)?;
-            traffic.append_backlog(shape.messages / shape.queues as usize - 1)?;
+            traffic.append_backlog(shape.messages / shape.queues as usize)?;
         }
         Ok(traffic)
     }
@@ -89,8 +90,8 @@ impl<'a> Traffic<'a> {
         &self.topics
     }
 
-    /// Stops or resumes the live messages of the troubled broker's queues. A write that failed
-    /// would leave it unknown which offsets exist.
+    /// Stops or resumes the live messages of the troubled broker's queues. A write would
+    /// otherwise hold up the messages of the other queues.
     pub(super) fn set_paused(&self, is_paused: bool) {
         *self.is_paused.lock() = is_paused;
     }
@@ -110,7 +111,8 @@ impl<'a> Traffic<'a> {
             let mut random = Prng::new(ends[queue as usize]);
             (0..count).map(move |_| {
                 let key = random.below(KEYS_PER_QUEUE) * all + u64::from(queue);
-                (queue, Record { key: Some(key.to_string()), payload: Some(payload.clone()) })
+                let (key, payload) = (Some(key.to_string()), Some(payload.clone()));
+                (queue, Record { key, payload, timestamp_ms: None }, Expect::Required)
             })
         }))
     }

@@ -3,11 +3,12 @@
 use std::fmt;
 use std::time::Duration;
 
-use keylane_lab_member::{Program, Protocol, Work};
+use crate::protocol::{Program, Protocol, Work};
 use xtask::brokers::Broker;
 use xtask::outcome::Ended;
 
 use super::topic::{Backlog, Live, Spread};
+use crate::brokers::Topics;
 use crate::members::{Client, ClientIds, SHARDS, Setup};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -139,16 +140,15 @@ impl Case {
         Backlog { queues, spread, messages }
     }
 
-    pub(super) fn setup(&self, topics: Vec<String>) -> Setup {
+    pub(super) fn setup(&self, topics: &Topics<'_>) -> Setup {
         let program = Program {
-            topics,
             work: self.work(),
             protocol: self.protocol,
             shards: Some(SHARDS),
             has_tenants: matches!(self.traffic, Traffic::Tenants | Traffic::EvenTenants),
             ..Program::default()
         };
-        let mut setup = Setup::new(self.to_string(), self.client, program);
+        let mut setup = Setup::new(self.to_string(), self.client, topics.subscribe(program));
         if self.event == Event::Join {
             // Both brokers assign in the order of client ids, so the new member gets the hot key.
             setup.client_ids = ClientIds::Ascending;

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
-use keylane_lab_member::Protocol;
+use crate::protocol::Protocol;
 
 use super::Run;
 use super::case::{Case, Event, Traffic};
 use super::script::Measured;
+use crate::judge::Symptom::{Overlap, Reordered, Repeat};
 use crate::members::{Client, SHARDS};
 
 /// With commit metadata, a stop or join may take the duration of one call plus this margin.
@@ -18,7 +19,7 @@ pub(super) const KILL_REPEATS: Duration = Duration::from_secs(2);
 /// finish all messages below its highest started offset first (levelling).
 pub(super) const LEVELLING_PAUSE: Duration = Duration::from_secs(10);
 /// How long one queue's backlog may delay the live messages of others.
-const BESIDE_BACKLOG: Duration = Duration::from_secs(2);
+const BESIDE_BACKLOG: Duration = Duration::from_secs(1);
 /// How long a queue that moves in a rolling deploy may wait for its first call.
 const MOVED_QUEUE: Duration = Duration::from_secs(15);
 /// The maximum number of redeliveries when tenant sizes follow a Zipf distribution. It is about a
@@ -36,9 +37,9 @@ pub(super) fn misses(run: &Run, all: &[Run]) -> Vec<String> {
     let control = control.and_then(|control| control.measured.as_ref().ok());
     let mut misses = Vec::new();
     for (what, count, bound) in [
-        ("overlaps", measured.faults.overlaps, Some(0)),
-        ("calls out of order", measured.faults.reordered, Some(0)),
-        ("repeats", measured.faults.repeats, repeats_max(case, measured, control)),
+        ("overlaps", measured.faults[Overlap], Some(0)),
+        ("calls out of order", measured.faults[Reordered], Some(0)),
+        ("repeats", measured.faults[Repeat], repeats_max(case, measured, control)),
     ] {
         if let Some(bound) = bound.filter(|bound| count > *bound) {
             misses.push(format!("{count} {what}, but the bound is {bound}"));
@@ -77,7 +78,7 @@ fn repeats_max(case: &Case, measured: &Measured, control: Option<&Measured>) -> 
         (Event::Stop, Traffic::Even) if case.call <= Duration::from_millis(200) => Some(0),
         // Each process hashes keys with its own seed, so two runs differ. Allow 20 % more than the
         // control case, plus one round of calls.
-        (Event::Stop, _) => control.map(|it| it.faults.repeats + it.faults.repeats / 5 + SHARDS),
+        (Event::Stop, _) => control.map(|it| it.faults[Repeat] + it.faults[Repeat] / 5 + SHARDS),
         (Event::Join, _) => None,
     }
 }
@@ -109,10 +110,10 @@ fn notice(case: &Case) -> Duration {
 pub(super) mod tests {
     use super::super::case::named;
     use super::*;
-    use crate::judge::Faults;
+    use crate::judge::Findings;
 
     pub(in super::super) fn run(name: &str, repeats: usize, millis: u64) -> Run {
-        let faults = Faults { repeats, ..Faults::default() };
+        let faults = Findings::of(&[(Repeat, repeats)]);
         let took = Some(Duration::from_millis(millis));
         let measured = Measured { faults, took, recent: Some(640), ..Measured::default() };
         Run { case: named(name), measured: Ok(measured) }
@@ -159,7 +160,7 @@ pub(super) mod tests {
 
     #[test]
     fn order_and_exclusion_hold_where_repeats_are_allowed() {
-        let faults = Faults { repeats: 9_000, overlaps: 1, reordered: 2 };
+        let faults = Findings::of(&[(Repeat, 9_000), (Overlap, 1), (Reordered, 2)]);
         let measured = Ok(Measured { faults, ..Measured::default() });
         let expected =
             ["1 overlaps, but the bound is 0", "2 calls out of order, but the bound is 0"];

@@ -4,14 +4,15 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
-use keylane_lab_member::{Call, now_us};
+use crate::protocol::{Call, now_us};
 use xtask::outcome::{Ended, Failure};
 
 use super::case::{Case, Event, Traffic};
 use super::judge::{KILL_REPEATS, LEVELLING_PAUSE};
 use super::topic::{HOT_KEY, Topic};
 use crate::brokers::Brokers;
-use crate::judge::{Faults, between};
+use crate::judge::Symptom::{Overlap, Reordered, Repeat};
+use crate::judge::{Findings, between};
 use crate::members::{Client, Group, Launcher, MemberId, Pace, SHARDS};
 
 /// How long the group runs undisturbed after each step of a deploy.
@@ -23,7 +24,7 @@ const MARGIN: u64 = 500;
 /// What a case measured.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Measured {
-    pub(super) faults: Faults,
+    pub(super) faults: Findings,
     /// For a stop, the time from the signal to the exit. For a join, the time from the member's
     /// start to its first call. For a deploy, the longest gap between two owners' calls in a queue.
     pub(super) took: Option<Duration>,
@@ -66,7 +67,7 @@ pub(super) fn run(
     case: &Case,
     topic: &Topic<'_>,
 ) -> Ended<Measured> {
-    let mut group = Group::new(launcher, brokers, case.setup(topic.topics().names()))?;
+    let mut group = Group::new(launcher, brokers, case.setup(topic.topics()))?;
     let first = group.join(Pace::OfCase)?;
     let (event_us, mut measured) = with_live_messages(case, topic, || {
         warm_up(&mut group, case, first)?;
@@ -84,7 +85,7 @@ pub(super) fn run(
     if matches!(case.traffic, Traffic::Lagging | Traffic::Mixed) {
         measured.wait = Some(longest_wait(&calls, topic, event_us)?);
     }
-    Ok(Measured { faults: Faults::among(calls), ..measured })
+    Ok(Measured { faults: Findings::among(calls), ..measured })
 }
 
 fn with_live_messages<T>(
@@ -203,7 +204,7 @@ fn longest_wait(calls: &[Call], topic: &Topic<'_>, since_us: u64) -> Ended<Durat
 
 impl fmt::Display for Measured {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Faults { repeats, overlaps, reordered } = self.faults;
+        let [repeats, overlaps, reordered] = [Repeat, Overlap, Reordered].map(|it| self.faults[it]);
         write!(f, "{repeats} repeats, {overlaps} overlaps, {reordered} out of order")?;
         for (what, time) in [
             ("took", self.took),

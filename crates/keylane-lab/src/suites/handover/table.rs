@@ -4,10 +4,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use keylane_lab_member::Protocol;
+use crate::protocol::Protocol;
 
 use super::case::{Case, Event, Traffic};
 use super::{Run, judge};
+use crate::judge::Symptom::Repeat;
 use crate::members::Client;
 
 const LEGEND: &str =
@@ -45,7 +46,7 @@ fn cell(by_call: &[Option<&Run>], all: &[Run]) -> String {
         figures.iter().any(Option::is_some).then(|| texts.join(" / "))
     };
     let repeats = series(|run| match &run.measured {
-        Ok(measured) => Some(measured.faults.repeats.to_string()),
+        Ok(measured) => Some(measured.faults[Repeat].to_string()),
         Err(_) => Some("failed".to_owned()),
     });
     let times = series(|run| {
@@ -63,6 +64,7 @@ fn heading(client: Client) -> &'static str {
         Client::Java => "Java's orderly consumer",
         Client::Kafka => "Keylane on Kafka",
         Client::Loop => "rdkafka loop",
+        Client::Parallel => "Parallel Consumer",
     }
 }
 

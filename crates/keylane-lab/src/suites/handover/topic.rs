@@ -8,6 +8,7 @@ use xtask::outcome::Ended;
 
 use crate::brokers::{Brokers, Placement, Record, Topics};
 use crate::driver::concurrency::while_repeating;
+use crate::judge::Expect;
 
 /// The most frequent key. If some keys fail, this key is among them. It is in the last queue, which
 /// changes its owner at a join.
@@ -76,7 +77,7 @@ impl<'a> Topic<'a> {
     pub(super) fn create(brokers: &'a dyn Brokers, backlog: Backlog) -> Ended<Self> {
         let Backlog { queues, spread, messages } = backlog;
         let topic =
-            Self { queues, topics: Topics::create(brokers, &[queues], Placement::FirstBroker)? };
+            Self { queues, topics: Topics::create(brokers, &[(queues, Placement::FirstBroker)])? };
         topic.append(spread.keys(queues).take(messages))?;
         Ok(topic)
     }
@@ -97,7 +98,11 @@ impl<'a> Topic<'a> {
         self.topics.append(keys.map(|key| {
             let from_last = u32::try_from(key % u64::from(self.queues)).expect("below a u32");
             let payload = Some(Bytes::from_static(b"x"));
-            (self.queues - 1 - from_last, Record { key: Some(key.to_string()), payload })
+            (
+                self.queues - 1 - from_last,
+                Record { key: Some(key.to_string()), payload, timestamp_ms: None },
+                Expect::Required,
+            )
         }))
     }
 }

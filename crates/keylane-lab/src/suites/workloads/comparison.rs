@@ -6,11 +6,16 @@ use std::time::Duration;
 
 use xtask::outcome::Ended;
 
-use crate::driver::Scenario;
+use crate::driver::{Scenario, Step, Whom};
+use crate::judge::Symptom::{
+    self, HealthyLetter, LostOutput, Overlap, Reordered, ReorderedOutput, Repeat, Unfinished,
+};
 use crate::judge::Verdict;
 
 pub(super) const HEADER: &str = "| row | measure | now | before |\n| --- | --- | ---: | ---: |";
 
+/// What no guarantee allows.
+const VIOLATIONS: [Symptom; 4] = [Reordered, Overlap, LostOutput, ReorderedOutput];
 /// A wait is worse if it has grown by half, and by this much or two calls.
 const MEDIAN_WAIT_MARGIN: Duration = Duration::from_millis(40);
 const LONGEST_WAIT_MARGIN: Duration = Duration::from_secs(5);
@@ -52,7 +57,7 @@ impl fmt::Display for Finding {
 }
 
 pub(super) fn is_clean(verdict: &Verdict) -> bool {
-    verdict.unfinished == 0 && verdict.violations().iter().all(|(_, count)| *count == 0)
+    VIOLATIONS.into_iter().chain([Unfinished]).all(|symptom| verdict.findings[symptom] == 0)
 }
 
 /// Returns the violations of the new run, and the measures in which it is worse than the old one.
@@ -72,37 +77,42 @@ pub(super) fn compare(
         Ok(new) => new,
         Err(failure) => return vec![finding(NEW_RUN, failure.to_string(), String::new())],
     };
-    let violations = new.violations().into_iter().filter(|(_, count)| *count > 0);
+    let violations = new.findings.found().filter(|(symptom, ..)| VIOLATIONS.contains(symptom));
     let mut findings: Vec<_> = violations
-        .map(|(measure, count)| finding(measure, count.to_string(), String::new()))
+        .map(|(symptom, count, _)| finding(symptom.name(), count.to_string(), String::new()))
         .map(|finding| Finding { is_violation: true, ..finding })
         .collect();
     if let Some(Err(failure)) = old {
         findings.push(finding(OLD_RUN, String::new(), failure.to_string()));
     }
-    let ideal = Verdict { unfinished: 0, healthy_letters: 0, ..*new };
-    let old = old.and_then(|old| old.as_ref().ok()).unwrap_or(&ideal);
-    let repeats_max = 2 * old.faults.repeats + REPEATS_MARGIN.max(repeatable(scenario));
-    for (measure, now, before, max) in [
-        ("unfinished", new.unfinished, old.unfinished, old.unfinished),
-        ("healthy dead letters", new.healthy_letters, old.healthy_letters, old.healthy_letters),
-        ("repeats", new.faults.repeats, old.faults.repeats, repeats_max),
+    let old = old.and_then(|old| old.as_ref().ok());
+    let before = |symptom| old.map_or(0, |old| old.findings[symptom]);
+    let old = old.unwrap_or(new);
+    let repeats_max = 2 * old.findings[Repeat] + REPEATS_MARGIN.max(repeatable(scenario));
+    for (symptom, max) in [
+        (Unfinished, before(Unfinished)),
+        (HealthyLetter, before(HealthyLetter)),
+        (Repeat, repeats_max),
     ] {
-        if now > max {
-            findings.push(finding(measure, now.to_string(), before.to_string()));
+        if new.findings[symptom] > max {
+            findings.push(finding(
+                symptom.name(),
+                new.findings[symptom].to_string(),
+                before(symptom).to_string(),
+            ));
         }
     }
     // The waits of a run with stalled messages leave those messages out.
-    if old.unfinished > 0 {
+    if before(Unfinished) > 0 {
         return findings;
     }
-    if scenario.program.defers_reports {
+    if scenario.programs[0].defers_reports {
         if new.rate < RATE_SHARE * old.rate {
             findings.push(finding("msg/s", format!("{:.0}", new.rate), format!("{:.0}", old.rate)));
         }
         return findings;
     }
-    let call = scenario.program.work.call;
+    let call = scenario.programs[0].work.call;
     // A backlog's waits are those of the whole backlog, and follow the machine's load.
     let is_backlog = scenario.traffic.live == 0.0;
     let median_margin = if is_backlog { LONGEST_WAIT_MARGIN } else { MEDIAN_WAIT_MARGIN };
@@ -120,7 +130,7 @@ pub(super) fn compare(
 /// Returns how many messages a kill may repeat by chance, because they were finished since the last
 /// commit.
 fn repeatable(scenario: &Scenario) -> usize {
-    let is_killed = scenario.steps.contains(&crate::driver::Step::Kill);
+    let is_killed = scenario.steps.contains(&Step::Kill(Whom::Oldest));
     if is_killed { scenario.traffic.backlog } else { 0 }
 }
 
@@ -130,7 +140,7 @@ mod tests {
 
     use super::super::rows;
     use super::*;
-    use crate::judge::Faults;
+    use crate::judge::Findings;
 
     fn measures(row: &str, new: Verdict, old: Option<Ended<Verdict>>) -> Vec<&'static str> {
         let scenario = rows::all().into_iter().find(|scenario| scenario.name == row).unwrap();
@@ -142,7 +152,7 @@ mod tests {
         let plain = Verdict::default();
         let waits = |ms| Verdict { median_wait: Duration::from_millis(ms), ..plain };
         let rate = |rate| Verdict { rate, ..plain };
-        let stalled = Verdict { unfinished: 1_100, ..plain };
+        let stalled = Verdict { findings: Findings::of(&[(Unfinished, 1_100)]), ..plain };
         for (row, worse, better, measure) in [
             ("backlog-keyless-blocking-0ms-poison", stalled, plain, "unfinished"),
             ("quiet-even-blocking-0ms-distant", waits(154), waits(55), "median wait"),
@@ -157,8 +167,8 @@ mod tests {
     #[test]
     fn a_violation_needs_no_comparison_and_a_failed_baseline_excuses_nothing() {
         let row = "quiet-even-blocking-0ms-distant";
-        let faults = Faults { overlaps: 1, ..Faults::default() };
-        let broken = Verdict { faults, unfinished: 1, ..Verdict::default() };
+        let findings = Findings::of(&[(Overlap, 1), (Unfinished, 1)]);
+        let broken = Verdict { findings, ..Verdict::default() };
         assert_eq!(measures(row, broken, Some(Ok(broken))), ["overlaps"]);
         assert_eq!(measures(row, broken, None), ["overlaps", "unfinished"]);
         let failed = Some(Err(Failure::usage("no routes")));

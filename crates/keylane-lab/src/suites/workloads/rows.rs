@@ -4,11 +4,16 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use keylane_lab_member::{Listener, Program, Work};
 use xtask::brokers::Broker;
 
-use crate::driver::Step::{Burst, Fail, Kill, Recover, Run, Start, Stop};
-use crate::driver::{Keys, QUEUES, Scenario, Step, Traffic};
+use crate::driver::Step::{Kill, Live, Send, Start, Stop, Tell, Until, Wait};
+use crate::driver::Whom::Oldest;
+use crate::driver::{Goal, Keys, Links, Scenario, Step, Traffic};
+use crate::judge::Expect;
+use crate::protocol::{FAIL, Listener, Program, RECOVER, Work};
+
+const QUEUES: u32 = 4;
+const BEGINNING: [Step; 3] = [Start, Until(Goal::Called), Live];
 
 const ARRIVALS: [Arrival; 3] = [Arrival::Backlog, Arrival::Live, Arrival::Quiet];
 const KEYS: [Keys; 7] = {
@@ -97,9 +102,9 @@ pub(super) fn runs_on(scenario: &Scenario, broker: Broker) -> bool {
 
 /// Estimates a row's duration, so that the longest rows can start first.
 pub(super) fn expected_duration(scenario: &Scenario) -> Duration {
-    let takeover = Duration::from_secs(if scenario.steps.contains(&Kill) { 60 } else { 0 });
+    let takeover = Duration::from_secs(if scenario.steps.contains(&Kill(Oldest)) { 60 } else { 0 });
     let calls = scenario.traffic.backlog as f64 * serial_share(scenario.traffic.keys);
-    takeover + scenario.program.work.call.mul_f64(calls)
+    takeover + scenario.programs[0].work.call.mul_f64(calls)
 }
 
 fn scenario([arrival, keys, listener, call, incident]: Choice) -> Scenario {
@@ -114,28 +119,32 @@ fn scenario([arrival, keys, listener, call, incident]: Choice) -> Scenario {
         _ => None,
     };
     let work = Work { call, poison_offset: is_poison.then_some(0), ..Work::default() };
-    let mut steps = steps(incident);
-    if arrival != Arrival::Backlog || !call.is_zero() {
-        steps.retain(|step| *step != Burst);
-    }
-    Scenario {
-        name: format!("{arrival:?}-{keys:?}-{listener:?}-{time}-{incident:?}").to_lowercase(),
-        // A poison message needs a healthy one behind it.
-        traffic: traffic(arrival, keys, call, if is_poison { 3 } else { 1 }),
-        program: Program { listener, work, give_up_after, ..Program::default() },
-        distance: Duration::from_millis(if incident == Incident::Distant { 100 } else { 0 }),
-        steps,
+    // A poison message needs a healthy one behind it.
+    let traffic = traffic(arrival, keys, call, if is_poison { 3 } else { 1 });
+    let burst = if arrival == Arrival::Backlog && call.is_zero() { traffic.backlog } else { 0 };
+    let name = format!("{arrival:?}-{keys:?}-{listener:?}-{time}-{incident:?}").to_lowercase();
+    let program = Program { listener, work, give_up_after, ..Program::default() };
+    let scenario = Scenario::new(
+        &name,
+        traffic,
+        [program],
+        [&BEGINNING, &steps(incident, burst)[..]].concat(),
+    );
+    match incident {
+        Incident::Distant => scenario.behind(Links::Shared(Duration::from_millis(100))),
+        _ => scenario,
     }
 }
 
 /// A backlog of instant calls is gone at once, so a burst renews it when the incident begins.
-fn steps(incident: Incident) -> Vec<Step> {
+fn steps(incident: Incident, burst: usize) -> Vec<Step> {
+    let burst = || Send(burst, Expect::Required);
     match incident {
-        Incident::Calm | Incident::Poison => vec![Run(10)],
-        Incident::Distant => vec![Run(20)],
-        Incident::Deploy => vec![Run(2), Start, Burst, Run(6), Burst, Stop, Run(6)],
-        Incident::Killed => vec![Run(3), Burst, Kill, Burst, Start, Run(5)],
-        Incident::Outage => vec![Run(2), Fail, Burst, Run(15), Recover, Run(3)],
+        Incident::Calm | Incident::Poison => vec![Wait(10)],
+        Incident::Distant => vec![Wait(20)],
+        Incident::Deploy => vec![Wait(2), Start, burst(), Wait(6), burst(), Stop(Oldest), Wait(6)],
+        Incident::Killed => vec![Wait(3), burst(), Kill(Oldest), burst(), Start, Wait(5)],
+        Incident::Outage => vec![Wait(2), Tell(FAIL), burst(), Wait(15), Tell(RECOVER), Wait(3)],
     }
 }
 
@@ -148,7 +157,7 @@ fn traffic(arrival: Arrival, keys: Keys, call: Duration, per_queue_min: usize) -
     };
     #[expect(clippy::cast_possible_truncation, reason = "it is at most 4,000")]
     let backlog = (backlog as usize).max(per_queue_min * QUEUES as usize);
-    Traffic { keys, key_count: 200, backlog, live }
+    Traffic { keys, backlog, ..Traffic::live(QUEUES, 200, live) }
 }
 
 /// Returns the share of the messages that have to run one after another.
@@ -163,13 +172,14 @@ fn serial_share(keys: Keys) -> f64 {
 
 /// Returns a row that is timed alone: a large backlog of instant calls.
 fn rate(keys: Keys, listener: Listener) -> Scenario {
-    Scenario {
-        name: format!("rate-{keys:?}-{listener:?}").to_lowercase(),
-        traffic: Traffic { keys, key_count: 20_000, backlog: 400_000, live: 0.0 },
-        program: Program { listener, defers_reports: true, ..Program::default() },
-        distance: Duration::ZERO,
-        steps: Vec::new(),
-    }
+    let traffic = Traffic { keys, backlog: 400_000, ..Traffic::live(QUEUES, 20_000, 0.0) };
+    let program = Program { listener, defers_reports: true, ..Program::default() };
+    Scenario::new(
+        &format!("rate-{keys:?}-{listener:?}").to_lowercase(),
+        traffic,
+        [program],
+        BEGINNING,
+    )
 }
 
 /// Returns the known rows, and then each time the row that covers the most pairs that are left.

@@ -5,9 +5,11 @@ use std::collections::HashSet;
 use std::mem;
 
 use bytes::Bytes;
-use keylane_source::{EndOffset, HeadersBuilder, Message, MessageParts, Offset, Position, QueueId};
+use keylane_source::{
+    EndOffset, Hazard, HeadersBuilder, Message, MessageParts, Offset, Position, ProblemChange,
+    ProblemReporter, QueueId,
+};
 
-use super::losses::log_loss;
 use super::witness::Divergence;
 use crate::key::KeyRules;
 use crate::wire::code::response;
@@ -33,6 +35,17 @@ pub(crate) struct Decoder {
     pub(crate) tags: HashSet<Bytes>,
     pub(crate) has_sql: bool,
     pub(crate) unreadable: Unreadable,
+    /// Receives the messages that cannot be delivered.
+    pub(crate) problems: ProblemReporter,
+}
+
+/// Returns the reporter for a reader without a consumer, which has only the log.
+pub(crate) fn log_problems() -> ProblemReporter {
+    ProblemReporter::new(|problem| {
+        if let ProblemChange::Occurred(text) = problem.change {
+            log::warn!("{text}");
+        }
+    })
 }
 
 /// The decoded response to a pull.
@@ -233,7 +246,7 @@ impl Decoder {
             // the bad message, and reports the error.
             Some(Stop::Unreadable(error)) if nothing_in_front => {
                 return Err(
-                    error.inside("stalled at an unreadable message (see Config::unreadable)")
+                    error.inside("stalled at an unreadable message (see the setting `unreadable`)")
                 );
             }
             Some(Stop::Damaged(error)) if nothing_in_front => return Err(error),
@@ -270,7 +283,12 @@ impl Decoder {
                 return false;
             }
             found.gaps = Gaps::Accept;
-            log_loss(format_args!("{queue}: the broker has no message from {from} up to {to}"));
+            let text = format!("{queue}: the broker has no message from {from} up to {to}");
+            self.problems.report(
+                Hazard::MissingMessages,
+                queue.topic(),
+                ProblemChange::Occurred(text),
+            );
         }
         found.position = to;
         true
@@ -310,7 +328,9 @@ impl Decoder {
         if let Some(fault) = &stored.fault
             && self.unreadable == Unreadable::Skip
         {
-            log_loss(format_args!("{queue}: skipped an unreadable message: {fault}"));
+            let text = format!("{queue}: skipped the unreadable message at {offset}: {fault}");
+            let subject = format_args!("unreadable in {}", queue.topic());
+            self.problems.report(Hazard::SkippedMessages, subject, ProblemChange::Occurred(text));
             return None;
         }
         let mut push_text = |name: &str, text: String| {

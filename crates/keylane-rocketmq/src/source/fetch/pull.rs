@@ -114,7 +114,9 @@ impl Member {
         });
         let decoder = &exchange.decoder;
         let is_ordinary = plan.window.is_none();
-        if plan.is_check {
+        if let Some(witness) = plan.verifies {
+            exchange.verify(witness);
+        } else if plan.is_check {
             exchange.pull_inline();
         } else if is_ordinary
             && let Some(rest) = self.queues.get(&queue).and_then(|known| known.rest())
@@ -323,6 +325,9 @@ fn outcome(
     let PullPlan { generation, from: asked, .. } = plan;
     if let Some(pull) = plan.window {
         return Incoming::WindowPulled { queue, generation, pull, spent, answer };
+    }
+    if let Some(witness) = plan.verifies {
+        return Incoming::Verified { queue, witness, answer };
     }
     match plan.is_check {
         false => Incoming::Pulled { queue, generation, sent, spent, answer },

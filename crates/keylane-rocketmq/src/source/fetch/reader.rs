@@ -13,6 +13,7 @@ use keylane_source::{EndOffset, Fetch, FetchLimits, Message, Position, QueueId, 
 use super::budget::Line;
 use super::decode::{Found, Gaps, MasterId, Pulled};
 use super::window::{Cursor, PullId, Size, Window, WindowPull};
+use super::witness::Stamp;
 use crate::Error;
 use crate::source::backoff::Backoff;
 use crate::source::queue::Generation;
@@ -68,6 +69,8 @@ struct Check {
     last_success_at: Option<Instant>,
     /// When to decide again whether a check is due.
     at: Option<Instant>,
+    /// Whether a check is due regardless of the last success.
+    is_requested: bool,
     in_flight: bool,
     /// The end of the queue in the last check's response.
     end: Option<Position>,
@@ -95,6 +98,8 @@ pub(crate) struct PullPlan {
     pub(crate) verifies_access: bool,
     /// The details of a pipelined pull. `None` for a non-pipelined pull or a reset check.
     pub(crate) window: Option<WindowPull>,
+    /// The witness, if this is no pull but a [deferred check](super::verification).
+    pub(crate) verifies: Option<Stamp>,
 }
 
 impl Reader {
@@ -182,6 +187,7 @@ impl Reader {
             may_return_backlog,
             verifies_access,
             window: None,
+            verifies: None,
         })
     }
 
@@ -254,6 +260,7 @@ impl Reader {
             may_return_backlog: true,
             verifies_access,
             window: Some(pull),
+            verifies: None,
         })
     }
 
@@ -320,20 +327,32 @@ impl Reader {
         if is_paused { self.window.pause(now) } else { self.window.resume(now) }
     }
 
-    /// Returns the reset check that is due now, if any. Also returns the time of the next check, if
-    /// that time has changed.
+    /// Makes a reset check due now.
+    pub(crate) fn request_check(&mut self) {
+        self.check.is_requested = true;
+        self.check.at = None;
+    }
+
+    /// Returns the reset check that is due now, if any. Also returns when to call this again, if that
+    /// time has changed. `idle_every` replaces `every` unless the queue is paused.
     pub(crate) fn plan_check(
         &mut self,
         generation: Generation,
         every: Duration,
+        idle_every: Duration,
         is_paused: bool,
         now: Instant,
     ) -> (Option<PullPlan>, Option<Instant>) {
         if self.check.at.is_some_and(|at| now < at) {
             return (None, None);
         }
-        let due = *self.check.last_success_at.get_or_insert(now) + every;
-        let again_at = if now < due { due } else { now + every };
+        let interval = if is_paused { every } else { idle_every };
+        let due = match self.check.is_requested {
+            true => now,
+            false => *self.check.last_success_at.get_or_insert(now) + interval,
+        };
+        // The interval can shorten at any time, for example by a pause.
+        let again_at = if now < due { due.min(now + every) } else { now + every };
         self.check.at = Some(again_at);
         // The next pull of a backlog reports a reset itself. On a narrow link, checks of all the
         // waiting queues would compete with those pulls.
@@ -341,6 +360,7 @@ impl Reader {
             return (None, Some(again_at));
         }
         self.check.in_flight = true;
+        self.check.is_requested = false;
         let plan = PullPlan {
             from: self.next,
             hold: false,
@@ -352,6 +372,7 @@ impl Reader {
             may_return_backlog: false,
             verifies_access: false,
             window: None,
+            verifies: None,
         };
         (Some(plan), Some(again_at))
     }

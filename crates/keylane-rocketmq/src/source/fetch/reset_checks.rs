@@ -18,7 +18,7 @@ use super::reader::PullPlan;
 use crate::Error;
 use crate::source::Member;
 use crate::source::inbox::Incoming;
-use crate::source::queue::Generation;
+use crate::source::queue::{Generation, Queue};
 use crate::wire::{reply, request};
 
 /// A check sends a pull at least this often. An offset lookup alone misses two things: messages
@@ -70,11 +70,24 @@ impl Member {
         }
     }
 
-    /// Starts a reset check if no pull of the queue has succeeded for `check_every`, and schedules
+    /// Has all queues checked at once for which this queue is the [sentinel](super::sentinels).
+    pub(crate) fn check_siblings(&mut self, sentinel: QueueId) {
+        for (id, queue) in &mut self.queues {
+            if self.fetcher.sentinels.covers(sentinel, *id) {
+                queue.request_check();
+                self.fetcher.to_pull.push(*id);
+            }
+        }
+    }
+
+    /// Starts a reset check if no pull of the queue has succeeded for its interval, and schedules
     /// the next check.
     pub(crate) fn check(&mut self, id: QueueId, now: Instant) {
+        let every = self.config.check_every;
+        let is_read = |queue| self.queues.get(&queue).and_then(Queue::position).is_some();
+        let idle_every = self.fetcher.sentinels.interval(id, every, is_read);
         let Some(queue) = self.queues.get_mut(&id).filter(|_| !self.closing) else { return };
-        let (plan, again_at) = queue.plan_check(self.config.check_every, now);
+        let (plan, again_at) = queue.plan_check(every, idle_every, now);
         self.alarms.extend(again_at.map(|at| Reverse((at, id))));
         if let Some(plan) = plan {
             self.start_check(id, plan, now);

@@ -29,12 +29,8 @@ pub(super) struct Stalls {
 }
 
 impl Stalls {
-    /// Records the queues that are lagging now. Returns the problem if it has just begun.
-    pub(super) fn update(
-        &mut self,
-        lagging: impl Iterator<Item = Lagging>,
-        now: Instant,
-    ) -> Option<&str> {
+    /// Records the queues that are lagging now.
+    pub(super) fn update(&mut self, lagging: impl Iterator<Item = Lagging>, now: Instant) {
         let previous = std::mem::take(&mut self.progress);
         for Lagging { queue, delivered, line_moved_at } in lagging {
             let unchanged = previous.get(&queue).filter(|(position, _)| *position == delivered);
@@ -42,14 +38,12 @@ impl Stalls {
             self.progress.insert(queue, (delivered, since.max(line_moved_at.unwrap_or(since))));
         }
         let stalled = self.progress.iter().filter(|(_, (_, since))| now >= *since + STALLED_AFTER);
-        let problem = stalled.min_by_key(|(queue, _)| **queue).map(|(queue, (position, _))| {
+        self.problem = stalled.min_by_key(|(queue, _)| **queue).map(|(queue, (position, _))| {
             format!(
                 "{queue} has unread messages from offset {position}, but has received none for \
                  over {STALLED_AFTER:?}"
             )
         });
-        let is_new = std::mem::replace(&mut self.problem, problem).is_none();
-        if is_new { self.problem() } else { None }
     }
 
     pub(super) fn problem(&self) -> Option<&str> {
@@ -73,7 +67,9 @@ mod tests {
                 delivered: Position::new(delivered).unwrap(),
                 line_moved_at: line_moved_at.map(at),
             });
-            if stalls.update(lagging.into_iter(), at(second)).is_some() {
+            let had_problem = stalls.problem().is_some();
+            stalls.update(lagging.into_iter(), at(second));
+            if stalls.problem().is_some() && !had_problem {
                 alarms.push(second);
             }
         }
@@ -81,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn each_stall_is_reported_once() {
+    fn a_stall_begins_30_seconds_after_the_last_progress() {
         assert_eq!(alarms(|second| Some((62 + second / 100, None))), [30, 130]);
     }
 

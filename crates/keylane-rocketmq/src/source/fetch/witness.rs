@@ -9,7 +9,9 @@
 //! - After a silence, in a queue that begins at offset 0. A topic can be recreated while the broker
 //!   holds a long poll, and then no request fails.
 //!
-//! Neither applies if the response's first message was stored right after the witness.
+//! Neither applies if the response's first message was stored right after the witness. A single
+//! live message after a silence does not wait for its check: only [its commit](super::verification)
+//! does.
 //!
 //! A witness outlives seeks and the queue's absence from the route, because after a long outage the
 //! engine starts again at the committed offset. It ends when another member gets the queue, which
@@ -59,6 +61,8 @@ pub(super) struct Sighting {
     pub(super) first: Option<Stamp>,
     /// Whether the response moves the position.
     pub(super) advances: bool,
+    /// Whether a long poll has returned one message, which is the queue's last.
+    pub(super) is_live: bool,
 }
 
 /// What must happen before a response counts.
@@ -86,13 +90,28 @@ struct Entry {
     disrupted_at: Option<Instant>,
     /// Pulls that were sent earlier may have read the queue before its offsets were reused.
     forgotten_at: Option<Instant>,
+    deferred: Option<Deferred>,
+}
+
+/// A check that a delivered message has not waited for.
+#[derive(Debug)]
+struct Deferred {
+    witness: Stamp,
+    is_in_flight: bool,
 }
 
 impl Witnesses {
     pub(super) fn check(&self, queue: QueueId, sighting: Sighting, now: Instant) -> Check {
-        let entries = self.0.lock();
-        let Some(entry) = entries.get(&queue) else { return Check::None };
+        let mut entries = self.0.lock();
+        let Some(entry) = entries.get_mut(&queue) else { return Check::None };
         let is_young = sighting.begin == Position::ZERO;
+        if let Some(deferred) = &entry.deferred
+            && sighting.advances
+            && deferred.witness.offset >= sighting.begin
+        {
+            // The newer witness is the message that has yet to be verified.
+            return Check::Message(deferred.witness);
+        }
         let stamp = match entry.witness {
             Some((Witness::Message(stamp), _)) => stamp,
             Some((Witness::Expired, _)) if is_young => return Check::Failed,
@@ -104,11 +123,39 @@ impl Witnesses {
             Check::None
         } else if entry.disrupted_at.is_some() {
             Check::Message(stamp)
-        } else if is_young && was_silent && sighting.advances {
-            Check::FirstMessage(stamp)
-        } else {
+        } else if !(is_young && was_silent && sighting.advances) {
             Check::None
+        } else if sighting.is_live && entry.deferred.is_none() {
+            entry.deferred = Some(Deferred { witness: stamp, is_in_flight: false });
+            Check::None
+        } else {
+            Check::FirstMessage(stamp)
         }
+    }
+
+    /// Returns whether a delivered message still awaits its check.
+    pub(crate) fn has_deferred(&self, queue: QueueId) -> bool {
+        self.0.lock().get(&queue).is_some_and(|entry| entry.deferred.is_some())
+    }
+
+    /// Returns the witness of the deferred check, unless that check is already in flight.
+    pub(super) fn start_deferred(&self, queue: QueueId) -> Option<Stamp> {
+        let mut entries = self.0.lock();
+        let deferred = entries.get_mut(&queue)?.deferred.as_mut()?;
+        let was_in_flight = std::mem::replace(&mut deferred.is_in_flight, true);
+        (!was_in_flight).then_some(deferred.witness)
+    }
+
+    /// Records the end of a deferred check, which stays due unless it has passed. Returns false if
+    /// the `witness` was forgotten meanwhile.
+    pub(super) fn end_deferred(&self, queue: QueueId, witness: Stamp, has_passed: bool) -> bool {
+        let mut entries = self.0.lock();
+        let Some(Entry { deferred, .. }) = entries.get_mut(&queue) else { return false };
+        let is_current = deferred.as_ref().is_some_and(|deferred| deferred.witness == witness);
+        if is_current {
+            *deferred = (!has_passed).then_some(Deferred { witness, is_in_flight: false });
+        }
+        is_current
     }
 
     /// Records that the response to a pull that was `sent` at that time has passed its check.
@@ -151,11 +198,14 @@ impl Witnesses {
         }
     }
 
-    /// Returns the newest message that this member has seen in the queue.
+    /// Returns the newest message that this member has seen and verified in the queue.
     pub(crate) fn newest(&self, queue: QueueId) -> Option<Stamp> {
-        match self.0.lock().get(&queue)?.witness? {
-            (Witness::Message(stamp), _) => Some(stamp),
-            (Witness::Expired, _) => None,
+        let entries = self.0.lock();
+        let entry = entries.get(&queue)?;
+        match (&entry.deferred, entry.witness?) {
+            (Some(deferred), _) => Some(deferred.witness),
+            (None, (Witness::Message(stamp), _)) => Some(stamp),
+            (None, (Witness::Expired, _)) => None,
         }
     }
 

@@ -43,7 +43,9 @@ impl Member {
         }
         // Another owner handles reused offsets itself, and its commit then shows where to resume.
         for id in self.group.route(topic).iter().flat_map(|route| route.readable()) {
-            if !allocated.contains(id) {
+            let awaits_check =
+                self.queues.contains_key(id) && self.fetcher.witnesses.has_deferred(*id);
+            if !allocated.contains(id) && !awaits_check {
                 self.fetcher.witnesses.forget(*id, now);
             }
         }

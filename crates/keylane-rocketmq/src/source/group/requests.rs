@@ -54,12 +54,17 @@ impl Member {
         }
     }
 
-    pub(crate) fn send_unregister(&mut self, address: &str) {
-        let request = request::unregister(&self.client_id, &self.config.group);
-        let outbox = self.outbox.clone();
-        self.client.ask(address, request, reply::done, move |answer| {
-            let _ = outbox.send(Incoming::Unregistered { answer });
-        });
+    /// Unregisters from every broker for good, and returns the number of requests.
+    pub(crate) fn leave_group(&mut self) -> usize {
+        self.group.leave();
+        for address in self.group.brokers() {
+            let request = request::unregister(&self.client_id, &self.config.group);
+            let outbox = self.outbox.clone();
+            self.client.ask(address, request, reply::done, move |answer| {
+                let _ = outbox.send(Incoming::Unregistered { answer });
+            });
+        }
+        self.group.brokers().count()
     }
 
     pub(crate) fn master_of(&self, queue: QueueId) -> Result<String, Error> {
@@ -218,17 +223,12 @@ impl Member {
                 topics.join(", ")
             ),
         };
-        let mismatch = SourceError::retryable(format!(
+        self.mismatch = Some(format!(
             "group {}: another member subscribes to {}; this one to {}. {effect}",
             self.config.group,
             describe(connections.subscriptions.values()),
             describe(self.subscriptions.iter()),
         ));
-        let known = self.mismatch.as_ref().map(ToString::to_string);
-        if known != Some(mismatch.to_string()) {
-            log::error!("{mismatch}");
-            self.mismatch = Some(mismatch);
-        }
     }
 
     /// Pauses the queues of the outdated topics, and resumes the others.

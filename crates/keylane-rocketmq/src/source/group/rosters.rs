@@ -56,21 +56,18 @@ impl Rosters {
         }
     }
 
-    /// Records a broker's list, or `None` if its request has failed. Returns the problem if it has
-    /// just begun.
+    /// Records a broker's list, or `None` if its request has failed.
     pub(crate) fn record(
         &mut self,
         broker: &'static str,
         members: Option<Vec<String>>,
         now: Instant,
-    ) -> Option<&str> {
+    ) {
         self.lists.extend(members.map(|members| (broker, members)));
         self.awaited -= 1;
-        let had_problem = self.problem.is_some();
         if self.awaited == 0 {
             self.end_round(now);
         }
-        if had_problem { None } else { self.problem() }
     }
 
     fn end_round(&mut self, now: Instant) {
@@ -118,14 +115,14 @@ mod tests {
             let now = rosters.next_due().unwrap();
             rosters.start_round(2, now);
             rosters.record("a", Some(list(a)), now);
-            let is_new = rosters.record("b", b.map(list), now).is_some();
-            (is_new, rosters.problem().is_some(), rosters.next_due().unwrap() - now)
+            rosters.record("b", b.map(list), now);
+            (rosters.problem().is_some(), rosters.next_due().unwrap() - now)
         };
-        assert_eq!(round(&["m", "m"], Some(&["m"])), (false, false, every));
-        assert_eq!(round(&["m", "joins"], Some(&["m"])), (false, false, CONFIRM_AFTER));
-        assert_eq!(round(&["m"], Some(&["m", "cut"])), (false, false, CONFIRM_AFTER));
-        assert_eq!(round(&["m"], Some(&["m", "cut"])), (true, true, CONFIRM_AFTER));
-        assert_eq!(round(&["m"], Some(&["m", "cut"])), (false, true, CONFIRM_AFTER));
-        assert_eq!(round(&["m"], None), (false, false, every));
+        assert_eq!(round(&["m", "m"], Some(&["m"])), (false, every));
+        assert_eq!(round(&["m", "joins"], Some(&["m"])), (false, CONFIRM_AFTER));
+        assert_eq!(round(&["m"], Some(&["m", "cut"])), (false, CONFIRM_AFTER));
+        assert_eq!(round(&["m"], Some(&["m", "cut"])), (true, CONFIRM_AFTER));
+        assert_eq!(round(&["m"], Some(&["m", "cut"])), (true, CONFIRM_AFTER));
+        assert_eq!(round(&["m"], None), (false, every));
     }
 }

@@ -7,7 +7,7 @@ const SECOND: Duration = Duration::from_secs(1);
 fn group(retries: bool) -> (Group, Instant) {
     let now = Instant::now();
     let config = Config::new(["h:1"], "g").subscribe("t", "*").retries(retries);
-    (Group::new(&config, "m1".to_owned(), now), now)
+    (Group::new(&config, "m1".to_owned(), ProblemReporter::default(), now), now)
 }
 
 /// Builds a route with two queues on each broker. A broker's address is its name with port 1.

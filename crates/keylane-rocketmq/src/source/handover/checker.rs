@@ -14,7 +14,7 @@ use keylane_source::{
 };
 
 use super::keeper::{Action, Keeper};
-use super::ledger::{Evidence, QueueRecord, Witness, inherit};
+use super::ledger::{QueueRecord, TakeoverQueries, Witness, inherit};
 use super::stream::{Stream, Streams};
 use super::token::Token;
 use crate::Config;
@@ -114,7 +114,7 @@ fn failure() -> SourceError {
     SourceError::retryable("no response")
 }
 
-impl Evidence for World {
+impl TakeoverQueries for World {
     fn slot(&mut self) -> Result<Token, SourceError> {
         let latest = self.topic.last().map(|it| it.token);
         match latest {

@@ -87,7 +87,7 @@ impl QueueRecord {
 }
 
 /// The queries that a new owner makes about a queue that it has just locked.
-pub(super) trait Evidence {
+pub(super) trait TakeoverQueries {
     /// Reads the queue's current token from the broker. If this fails, the member cannot invalidate
     /// earlier records, so it must not start reading.
     fn slot(&mut self) -> Result<Token, SourceError>;
@@ -141,7 +141,7 @@ impl From<SourceError> for Untrusted {
 /// Decides which record, if any, a queue's new owner may trust, given the queue's committed offset.
 pub(super) fn inherit(
     committed: Option<u64>,
-    evidence: &mut impl Evidence,
+    evidence: &mut impl TakeoverQueries,
 ) -> Result<Inheritance, SourceError> {
     let slot = evidence.slot()?;
     let without =
@@ -184,7 +184,7 @@ pub(super) fn inherit(
 fn choose<'a>(
     records: &'a [QueueRecord],
     committed: u64,
-    evidence: &mut impl Evidence,
+    evidence: &mut impl TakeoverQueries,
 ) -> Result<&'a QueueRecord, Untrusted> {
     let require = |holds: bool, why| if holds { Ok(()) } else { Err(Untrusted::Stale(why)) };
     let Some((sealed, latest)) = records.first().zip(records.last()) else {

@@ -7,7 +7,7 @@ use keylane_source::{Message, Position, QueueId, SourceError, Watermark};
 use crate::client::{PRODUCER_GROUP, Transfers, now_ms};
 use crate::filter::Filter;
 use crate::key::KeyRules;
-use crate::source::fetch::decode::{Decoder, Gaps, Pulled};
+use crate::source::fetch::decode::{Decoder, Gaps, Pulled, log_problems};
 use crate::topics::{TOOLS_GROUP, is_empty_group, require_durable};
 use crate::wire::{reply, request};
 use crate::{Client, Error, Outgoing, Unreadable};
@@ -110,6 +110,7 @@ impl Requests for Brokers {
         });
         let frame = self.client.at_queue(queue, request, |it| Ok(it.clone())).map_err(classify)?;
         let decoder = Decoder {
+            problems: log_problems(),
             keys: KeyRules::default(),
             tags: HashSet::from_iter(filter.tags_set.into_iter().map(Into::into)),
             has_sql: false,

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 
 use super::keeper::{Lookup, PUBLISH_TIMEOUT};
 use super::last_read::LastRead;
-use super::ledger::{self, Evidence, Inheritance, QueueRecord, Witness};
+use super::ledger::{self, Inheritance, QueueRecord, TakeoverQueries, Witness};
 use super::reader::{self, Search, Topic};
 use super::record::Record;
 use super::requests::Requests;
@@ -121,7 +121,7 @@ impl Context {
     fn advise(&self, error: &SourceError) -> SourceError {
         let fix = match self.topic.is_of_service {
             true => "set handover_max_age = false",
-            false => "remove Config::state_topic",
+            false => "remove the setting state_topic",
         };
         SourceError::retryable(format!(
             "the handover's token: {error}; if the broker is up and refuses this, {fix}"
@@ -314,7 +314,7 @@ struct Inspection<'a> {
     locked_at: Instant,
 }
 
-impl Evidence for Inspection<'_> {
+impl TakeoverQueries for Inspection<'_> {
     fn slot(&mut self) -> Result<Token, SourceError> {
         self.worker.context.requests.read_slot(token_slot(self.queue)).map(Token::from)
     }

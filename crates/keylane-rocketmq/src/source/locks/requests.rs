@@ -61,6 +61,9 @@ impl Member {
                 LockCall::Release(queues) => {
                     queues.into_iter().for_each(|queue| self.locks.table.release(queue));
                 }
+                // A successor with the same id would no longer see a twin, and share the locks.
+                LockCall::LeaveGroup if self.config.client_id.is_some() => {}
+                LockCall::LeaveGroup => _ = self.leave_group(),
             }
         }
         self.release_locks();

@@ -24,6 +24,7 @@ pub(crate) struct LockCalls {
 pub(crate) enum LockCall {
     Acquire(Vec<QueueId>, LockTag),
     Release(Vec<QueueId>),
+    LeaveGroup,
 }
 
 impl LockCalls {
@@ -53,6 +54,10 @@ impl QueueLocks for LockCalls {
 
     fn release(&mut self, queues: &[QueueId]) {
         self.calls.push(LockCall::Release(queues.to_vec()));
+    }
+
+    fn leave_group(&mut self) {
+        self.calls.push(LockCall::LeaveGroup);
     }
 }
 

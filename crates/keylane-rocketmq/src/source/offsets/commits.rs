@@ -10,7 +10,7 @@
 
 use std::time::Instant;
 
-use keylane_source::{Commit, Position, SourceError, SourceEvent};
+use keylane_source::{Commit, Position, QueueId, SourceError, SourceEvent};
 
 use super::acknowledged::Found;
 use super::first_commits::is_forgotten;
@@ -29,17 +29,40 @@ fn moved(commit: &Commit, to: Position) -> SourceError {
 
 impl Member {
     pub(crate) fn commit(&mut self, commit: Commit) {
-        let queue = self.queues.get(&commit.queue);
-        let refusal = match queue.map(|queue| queue.moved_to()) {
-            None => Some(refused(&commit, "not assigned to this member")),
-            Some(Some(to)) => Some(moved(&commit, to)),
-            Some(None) => None,
-        };
-        if let Some(error) = refusal {
-            let result = Err(error);
-            return self.events.push_back(SourceEvent::commit_result(commit, result));
+        let queue = commit.queue;
+        if let Some(error) = self.refusal(&commit) {
+            return self.events.push_back(SourceEvent::commit_result(commit, Err(error)));
         }
-        *self.offsets.committing.entry(commit.queue).or_default() += 1;
+        *self.offsets.committing.entry(queue).or_default() += 1;
+        let is_behind = self.offsets.unverified.iter().any(|earlier| earlier.queue == queue);
+        if is_behind || self.fetcher.witnesses.has_deferred(queue) {
+            self.offsets.unverified.push(commit);
+            self.verify_delivered(queue, Instant::now());
+        } else {
+            self.compare_and_store(commit);
+        }
+    }
+
+    /// Sends or fails the commits that have waited for the queue's deferred check.
+    pub(crate) fn resume_commits(&mut self, queue: QueueId, check: &Result<(), String>) {
+        let waiting = self.offsets.unverified.extract_if(.., |commit| commit.queue == queue);
+        for commit in waiting.collect::<Vec<_>>() {
+            let failure = check.as_ref().err().map(|why| refused(&commit, why));
+            match failure.or_else(|| self.refusal(&commit)) {
+                Some(error) => self.report_commit(commit, Err(error)),
+                None => self.compare_and_store(commit),
+            }
+        }
+    }
+
+    fn refusal(&self, commit: &Commit) -> Option<SourceError> {
+        match self.queues.get(&commit.queue) {
+            None => Some(refused(commit, "not assigned to this member")),
+            Some(queue) => queue.moved_to().map(|to| moved(commit, to)),
+        }
+    }
+
+    fn compare_and_store(&mut self, commit: Commit) {
         if self.offsets.acknowledged.needs_comparison(&commit) {
             self.request_read_back(commit);
         } else {

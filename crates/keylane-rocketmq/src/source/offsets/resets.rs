@@ -43,6 +43,7 @@ impl Member {
             log::warn!("{id}: reset to {to} during a rebalance; its new owner may miss the reset");
         }
         self.offsets_moved(vec![(id, to)]);
+        self.check_siblings(id);
     }
 
     /// Follows resets of these queues' offsets. Brokers before 5.2 only notify the members, which

@@ -267,7 +267,7 @@ fn a_queue_without_news_is_checked_at_intervals() {
     let mut queue = reading(5);
     let pull = queue.plan_pull(start).unwrap();
     let is_due = |queue: &mut Queue, ms| {
-        let (plan, again_at) = queue.plan_check(every, at_ms(ms));
+        let (plan, again_at) = queue.plan_check(every, every, at_ms(ms));
         (plan.is_some(), again_at.map(|at| at.duration_since(start).as_millis()))
     };
     assert_eq!(is_due(&mut queue, 0), (false, Some(100)));
@@ -275,7 +275,7 @@ fn a_queue_without_news_is_checked_at_intervals() {
     assert!(matches!(queue.pulled(pull.generation, nothing(5), LONG, at_ms(60)), Next::Go));
     assert_eq!(is_due(&mut queue, 100), (false, Some(160)), "the pull has said where it is");
     queue.pause(at_ms(100));
-    let (check, again_at) = queue.plan_check(every, at_ms(160));
+    let (check, again_at) = queue.plan_check(every, every, at_ms(160));
     let check = check.unwrap();
     assert!(check.is_check && !check.hold && again_at == Some(at_ms(260)));
     assert_eq!(is_due(&mut queue, 260), (false, Some(360)), "one at a time");
@@ -296,7 +296,7 @@ fn a_queue_lags_while_it_is_unpaused_and_has_undelivered_offsets() {
     // The long poll never returns, and only a check sees the new messages.
     queue.next_event(FetchLimits::new(1, 1));
     queue.plan_pull(now).unwrap();
-    let check = queue.plan_check(every, now + every).0.unwrap();
+    let check = queue.plan_check(every, every, now + every).0.unwrap();
     queue.checked(check.generation, check.from, end(8), now);
     assert_eq!(queue.lags_from(), Some(at(5)));
     queue.pause(now);
@@ -308,10 +308,13 @@ fn a_check_sees_that_the_offset_was_moved_and_nothing_else() {
     let (now, every) = (Instant::now(), Duration::from_millis(100));
     let trimmed = || Ok(Pulled::OutOfRange { begin: at(7), end: at(10) });
     let check = |queue: &mut Queue| {
-        assert!(queue.plan_check(every, now).0.is_none());
-        assert!(queue.plan_check(every, now + every).0.is_none(), "its next pull will check");
+        assert!(queue.plan_check(every, every, now).0.is_none());
+        assert!(
+            queue.plan_check(every, every, now + every).0.is_none(),
+            "its next pull will check"
+        );
         queue.pause(now);
-        let plan = queue.plan_check(every, now + 2 * every).0.unwrap();
+        let plan = queue.plan_check(every, every, now + 2 * every).0.unwrap();
         queue.resume(now);
         plan
     };

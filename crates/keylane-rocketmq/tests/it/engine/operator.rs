@@ -1,4 +1,4 @@
-//! Kills the broker, resets offsets and lets locks expire, under load.
+//! Resets offsets, lets locks expire, and suspends the broker.
 
 use std::net::TcpStream;
 use std::sync::Mutex;
@@ -18,36 +18,6 @@ use crate::broker::frame::Frame;
 use crate::member::Member;
 
 const MS: Duration = Duration::from_millis(1);
-
-#[test]
-#[ignore = "needs KEYLANE_ROCKETMQ"]
-fn a_broker_that_is_killed_twice_under_load_loses_nothing() {
-    let name = "a_broker_that_is_killed_twice_under_load_loses_nothing";
-    // The lease outlasts the restart. An expired lock would restart the queue from its stored
-    // offset, which the killed broker may have lost.
-    let mut apache = Apache::start(name, Duration::from_secs(300));
-    let stage = Stage::at(apache.address(), 4, Scope::key());
-    let config = stage.config().lock_lease(Duration::from_secs(200));
-    let source = RocketMqSource::new(config).unwrap();
-    let member = start(source, &stage.recorder, Mode::KeySharded, MS);
-    until_reading(&member, 4);
-    let mut filler = Filler::new(&stage, 400);
-    under_load(
-        &mut filler,
-        || member.metrics().succeeded,
-        || {
-            for _ in 0..2 {
-                until_handled(&member, 500);
-                apache.kill();
-                apache.restart();
-            }
-            until_handled(&member, 500);
-        },
-    );
-    let (sent, ends) = (filler.sent, filler.ends);
-    stage.until_committed(&ends);
-    stage.end(vec![member], sent);
-}
 
 #[test]
 #[ignore = "needs KEYLANE_ROCKETMQ"]

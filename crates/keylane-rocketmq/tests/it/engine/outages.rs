@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use keylane::{Consumer, Outcome, listen};
+use keylane::{Consumer, Outcome, ProblemKind, listen};
 use keylane_rocketmq::{Config, Outgoing, RocketMqSource};
 use keylane_source::{Message, Watermark};
 use keylane_testkit::guarantee::Scope;
@@ -28,7 +28,9 @@ fn member(config: Config) -> (Consumer, Arc<Mutex<Vec<u64>>>) {
 fn until_healthy(member: &Consumer) {
     until("it is healthy", || {
         let health = member.health();
-        if health.ready && health.problems.is_empty() { Ok(()) } else { Err(format!("{health:?}")) }
+        // A broker's outage moves keys, and that notice outlasts it.
+        let is_clear = health.problems.iter().all(|found| found.kind == ProblemKind::KeysMoved);
+        if health.ready && is_clear { Ok(()) } else { Err(format!("{health:?}")) }
     });
 }
 

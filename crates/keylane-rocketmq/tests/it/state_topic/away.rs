@@ -94,6 +94,9 @@ fn expect_queues_to_stay(pair: &Pair) {
     pair.cluster.up("a");
     member::on_broker(&pair.cluster, |a| a.is_unregistered = false);
     until_so("it is over", || read(&pair.first) == [queue("a", 0), queue("a", 1)]);
+    // The restarted broker may at first have listed only the second member, which then waited for
+    // the locks of that broker's queues too.
+    until_so("the second has only its own queues", || assigned(&pair.second).len() == 2);
     assert_eq!((pair.repeats_on_b(), epochs()), (0, before));
 }
 

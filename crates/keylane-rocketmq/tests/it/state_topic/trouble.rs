@@ -165,6 +165,7 @@ fn a_member_stops_cleanly_without_name_servers() {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn a_network_failure_that_outlasts_the_lock_keeps_the_list() {
     let rig = Rig::new();
     let member = rig.start_and_commit();
@@ -184,6 +185,7 @@ fn a_network_failure_that_outlasts_the_lock_keeps_the_list() {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn a_silent_broker_gets_no_commit_that_would_void_its_list_later() {
     let mut rig = Rig::new();
     rig.cluster.up("b");

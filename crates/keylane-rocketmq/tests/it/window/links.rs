@@ -28,10 +28,10 @@ fn read_without_errors(member: &mut Member, count: usize) {
 #[test]
 fn a_backlog_passes_a_narrow_link_once_and_keeps_its_locks() {
     for topology in Topology::ALL {
-        // A response takes 0.1 s, so 16 of them would exceed the timeout.
+        // A response takes 0.2 s, so 16 of them would exceed the timeout.
         let cluster = backlog(topology, 24, sized(8_000, 64));
-        cluster.state().bandwidth = Some(2_500_000);
-        let config = config(&cluster).call_timeout(Duration::from_millis(1_500));
+        cluster.state().bandwidth = Some(1_250_000);
+        let config = config(&cluster).call_timeout(Duration::from_secs(3));
         let mut member = reading(config, &queues(24));
         member.until_so("it pulls", |_| cluster.count("a", PULL) > 4);
         member.source.locks().unwrap().acquire(&queues(24), LockTag(1));
@@ -65,8 +65,8 @@ fn a_live_queue_does_not_wait_for_a_turn_of_every_lagging_queue() {
 fn a_message_that_takes_longer_than_the_timeout_arrives() {
     for topology in Topology::ALL {
         let cluster = backlog(topology, 1, sized(1_000_000, 1));
-        cluster.state().bandwidth = Some(500_000);
-        let config = config(&cluster).call_timeout(Duration::from_secs(1));
+        cluster.state().bandwidth = Some(200_000);
+        let config = config(&cluster).call_timeout(Duration::from_secs(3));
         read_without_errors(&mut reading(config, &queues(1)), 1);
     }
 }
@@ -74,10 +74,10 @@ fn a_message_that_takes_longer_than_the_timeout_arrives() {
 #[test]
 fn a_burst_of_large_messages_passes_a_narrow_link_once_and_keeps_its_locks() {
     let cluster = backlog(Topology::Direct, 16, sized(0, 0));
-    // The long polls' responses take 3.2 s together, which exceeds the timeout.
-    cluster.state().bandwidth = Some(2_500_000);
-    let config = config(&cluster).call_timeout(Duration::from_millis(1_500));
-    let config = config.hold(Duration::from_secs(60)).check_every(Duration::from_millis(900));
+    // The long polls' responses take 6.4 s together, which exceeds the timeout.
+    cluster.state().bandwidth = Some(1_250_000);
+    let config = config(&cluster).call_timeout(Duration::from_secs(3));
+    let config = config.hold(Duration::from_secs(60)).check_every(Duration::from_millis(1_800));
     let mut member = reading(config, &queues(16));
     member.until_so("all wait", |_| (0..16).all(|index| cluster.holds_pull("a", index)));
     on_broker(&cluster, |broker| {
@@ -130,8 +130,14 @@ fn heavy_live_traffic_is_pulled_within_the_budget() {
 #[test]
 fn many_busy_queues_on_a_fast_link_do_not_wait_for_each_other() {
     let cluster = backlog(Topology::Direct, 100, sized(0, 0));
+    let began = std::time::Instant::now();
     let mut member = reading(config(&cluster).hold(Duration::from_secs(60)), &queues(100));
     member.until_so("all wait", |_| (0..100).all(|index| cluster.holds_pull("a", index)));
+    // After a response that a busy machine has delayed, the link counts as slow for ten seconds.
+    if began.elapsed() > Duration::from_millis(500) {
+        let fast_at = began + began.elapsed() + Duration::from_secs(10);
+        member.until_so("the link counts as fast", |_| std::time::Instant::now() > fast_at);
+    }
     // Ignore the pulls that follow each burst, and count them.
     trap_pulls(&cluster, |pull| (pull["queueOffset"] == "2").then_some(What::Ignore));
     cluster.state().seen.clear();

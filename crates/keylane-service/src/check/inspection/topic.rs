@@ -10,10 +10,11 @@ use keylane::{BoxError, Message};
 use super::super::reader::{self, Ranges, Reader};
 use super::super::rehearsal::{Fate, Fates};
 use super::super::sample::{Rarity, Tally};
+use super::super::start;
 use super::super::states::States;
-use super::super::{Finding, start};
 use super::{Inspection, Reports, SAMPLE_DEADLINE, Step, inconclusive};
 use crate::Call;
+use crate::finding::Finding;
 use crate::keys::REPEAT_SAMPLE_MIN;
 
 /// The sample size, in messages. It is divided among a reader's topics, but each gets at least a

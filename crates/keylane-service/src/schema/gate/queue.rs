@@ -34,7 +34,7 @@ const PLAIN_PER_STRAY: usize = 100;
 const RECENT: Duration = Duration::from_secs(10);
 
 /// The inputs, besides the queue's own state, for deciding whether to release a message.
-pub(super) struct Evidence<'a> {
+pub(super) struct ReleaseInputs<'a> {
     pub(super) registry: &'a SchemaRegistry,
     pub(super) lookups: &'a Lookups,
     /// When a message of the topic was last released with cached schemas.
@@ -151,7 +151,7 @@ impl Queue {
         &mut self,
         queue: QueueId,
         limits: FetchLimits,
-        evidence: &Evidence<'_>,
+        evidence: &ReleaseInputs<'_>,
     ) -> Option<(Fetch, Passed)> {
         let (mut messages, mut bytes, mut passed) = (Vec::new(), 0, Passed::default());
         let mut survey = None;
@@ -180,9 +180,9 @@ impl Queue {
         message: &Message,
         id: SchemaId,
         survey: &mut Option<Survey>,
-        evidence: &Evidence<'_>,
+        evidence: &ReleaseInputs<'_>,
     ) -> bool {
-        let Evidence { registry, lookups, topic_known_at, now } = *evidence;
+        let ReleaseInputs { registry, lookups, topic_known_at, now } = *evidence;
         let Standing::Unusable(_, lasted) = lookups.standing(id, now) else { return false };
         if lasted < UNKNOWN_ID_WAIT && registry.cache().is_plausible(id) {
             return false;
@@ -234,8 +234,8 @@ impl Queue {
 
     /// Describes why the first held message waits. Returns `None` while its schema is still being
     /// requested.
-    pub(super) fn problem(&self, evidence: &Evidence<'_>) -> Option<String> {
-        let Evidence { registry, lookups, now, .. } = *evidence;
+    pub(super) fn problem(&self, evidence: &ReleaseInputs<'_>) -> Option<String> {
+        let ReleaseInputs { registry, lookups, now, .. } = *evidence;
         let ((), message) = self.held.first()?;
         let id = registry.ids(message).find(|id| registry.cache().get(*id).is_none())?;
         let foreign = |part| super::super::foreign_format(message, part);
@@ -294,7 +294,8 @@ mod tests {
                 lookups.finish(Some(Failure::Unusable(String::new())), at);
             }
         }
-        let evidence = Evidence { registry: &registry, lookups: &lookups, topic_known_at, now };
+        let evidence =
+            ReleaseInputs { registry: &registry, lookups: &lookups, topic_known_at, now };
         let released = queue.release(id, LIMITS, &evidence);
         fetch.messages.len() + released.map_or(0, |(fetch, _)| fetch.messages.len())
     }

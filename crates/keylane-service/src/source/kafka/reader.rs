@@ -9,7 +9,7 @@ use keylane::source::{Committed, FetchLimits, Source, SourceError, SourceEvent, 
 use keylane::{BoxError, Position, QueueId, SeekTo};
 
 use super::Kafka;
-use crate::check::Finding;
+use crate::finding::Finding;
 use crate::source::{Broker, Subscription};
 
 const POLL: Duration = Duration::from_millis(50);

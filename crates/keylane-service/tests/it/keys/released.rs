@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::fixture::{Member, Seen, queue, settings};
 
 const SAMPLES: &str = include_str!("../../samples/key-lists.txt");
-const RELEASES: [&str; 2] = ["e3d01e76", "0.1.7"];
+const RELEASES: [&str; 3] = ["e3d01e76", "0.1.7", "0.3.0"];
 const MESSAGES: u64 = 2_000;
 
 type Settings = &'static [(&'static str, &'static str)];

@@ -223,3 +223,41 @@ fn a_blocking_call_keeps_its_key_after_its_timeout_and_is_abandoned_by_a_stop() 
     let error = RUNTIME.block_on(member.0.stop()).unwrap_err();
     assert_eq!(error.report().unwrap().unfinished, 1, "{error}");
 }
+
+#[test]
+fn each_run_method_and_a_route_resume_after_an_outage_without_a_loss() {
+    fn one(number: u32, bank: Call<Arc<Bank>>) -> Result<(), Unavailable> {
+        many(vec![number], BatchCall::new([bank]))
+    }
+    fn many(numbers: Vec<u32>, bank: BatchCall<Arc<Bank>>) -> Result<(), Unavailable> {
+        if !bank.is_up.load(Ordering::SeqCst) {
+            return Err(Unavailable::new("refused"));
+        }
+        bank.seen.lock().extend(numbers);
+        Ok(())
+    }
+    let launches: [fn(Service, Arc<Bank>) -> Launch; 5] = [
+        |service, bank| service.json().run(bank, async |number, call| one(number, call)),
+        |service, bank| service.json().run_batches(bank, async |all, call| many(all, call)),
+        |service, bank| service.json().run_blocking(bank, one),
+        |service, bank| service.json().run_blocking_batches(bank, many),
+        |service, bank| service.route("balance", Route::json(one)).run(bank),
+    ];
+    for launch in launches {
+        let (topics, bank) = (Topics::new(), Arc::<Bank>::default());
+        for number in 0..40 {
+            topics.send("balance", number % 10, number);
+        }
+        let member = Member::start(launch(topics.service(&IMPATIENT), Arc::clone(&bank)));
+        until("the outage is known", || {
+            member.metrics().flow.breaker_openings > 0 || !member.problems("tenant").is_empty()
+        });
+        bank.is_up.store(true, Ordering::SeqCst);
+        topics.await_commit("balance", 40);
+        member.stop();
+        let mut seen = bank.seen.lock().clone();
+        seen.sort_by_key(|number| number % 10);
+        assert_eq!(seen, Vec::from_iter((0..10).flat_map(|key| (key..40).step_by(10))));
+        assert_eq!(topics.letters.letters().len(), 0);
+    }
+}

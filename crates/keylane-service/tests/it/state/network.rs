@@ -9,7 +9,7 @@ use super::faults::record;
 use super::whole::STUCK;
 use super::*;
 
-fn now_ms() -> i64 {
+pub(super) fn now_ms() -> i64 {
     SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis().try_into().unwrap()
 }
 

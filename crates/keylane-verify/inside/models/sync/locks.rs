@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, PoisonError};
 
-use crossbeam_channel::{TryRecvError, TrySendError};
+use crossbeam_channel::{SendError, TryRecvError};
 
 pub(crate) use loom::sync::MutexGuard;
 
@@ -32,26 +32,22 @@ impl<T: Default> Default for Mutex<T> {
     }
 }
 
-/// Creates a bounded channel.
-pub(crate) fn bounded<T>(capacity: usize) -> (Sender<T>, Receiver<T>) {
+/// Replaces `crossbeam_channel::unbounded`.
+pub(crate) fn unbounded<T>() -> (Sender<T>, Receiver<T>) {
     let queue = Arc::new(Mutex::default());
-    (Sender { queue: Arc::clone(&queue), capacity }, Receiver { queue })
+    (Sender { queue: Arc::clone(&queue) }, Receiver { queue })
 }
 
 /// Replaces `crossbeam_channel::Sender`. The channel is never disconnected.
 #[derive(Debug, Clone)]
 pub(crate) struct Sender<T> {
     queue: Arc<Mutex<VecDeque<T>>>,
-    capacity: usize,
 }
 
 impl<T> Sender<T> {
-    pub(crate) fn try_send(&self, value: T) -> Result<(), TrySendError<T>> {
-        let mut queue = self.queue.lock();
-        if queue.len() == self.capacity {
-            return Err(TrySendError::Full(value));
-        }
-        queue.push_back(value);
+    #[expect(clippy::unnecessary_wraps, reason = "it has the signature of the original")]
+    pub(crate) fn send(&self, value: T) -> Result<(), SendError<T>> {
+        self.queue.lock().push_back(value);
         Ok(())
     }
 }

@@ -46,8 +46,8 @@ fn find(name: &str, seed: u64, seeds: u64) -> Result<String, String> {
     // are skipped.
     let seeds = if needs("crash isolation") { seeds.saturating_mul(10) } else { seeds };
     let (seed, seeds) = (seed.to_string(), seeds.to_string());
-    let suite =
-        needs("incidents").then_some("--incidents").or(needs("histories").then_some("--histories"));
+    let suites = ["--incidents", "--histories", "--waiting"];
+    let suite = suites.into_iter().find(|flag| needs(flag.trim_start_matches('-')));
     let output = Command::new(&program)
         .args(["--fault", name, "--seed", &seed, "--seeds", &seeds])
         .args(needs("flow control").then_some("--flow"))

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! sim [--seed S] [--seeds N | --seconds T] [--corpus] [--flow | --crashes | --tenants | --newest]
-//!     [--incidents | --histories] [--keep-going] [--fault NAME]
+//!     [--incidents | --histories | --waiting] [--keep-going] [--fault NAME]
 //! sim --find-faults [--fault NAME] [--seed S] [--seeds N]
 //! ```
 //!
@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use keylane_verify::sim::{self, Failure};
-use keylane_verify::{fault, incidents, promises};
+use keylane_verify::{downstream, fault, incidents, promises};
 
 mod find;
 
@@ -44,6 +44,8 @@ enum Suite {
     Incidents,
     /// One shard's history with that number. It checks when messages are dead-lettered.
     Histories,
+    /// The hashes and call times of the checks that measure how long unrelated messages wait.
+    Waiting,
 }
 
 /// The command-line options.
@@ -100,6 +102,7 @@ fn parse(mut arguments: impl Iterator<Item = String>) -> Result<Options, String>
             "--corpus" => options.corpus = true,
             "--incidents" => options.suite = Suite::Incidents,
             "--histories" => options.suite = Suite::Histories,
+            "--waiting" => options.suite = Suite::Waiting,
             "--keep-going" => options.keep_going = true,
             "--flow" => options.flow = true,
             "--tenants" => options.tenants = true,
@@ -145,6 +148,7 @@ fn run(options: &Options) -> bool {
             Suite::Guarantees => sim::run(seed),
             Suite::Incidents => incidents::run(seed),
             Suite::Histories => promises::run(seed),
+            Suite::Waiting => downstream::run_waiting(seed),
         };
         match result {
             Ok(summary) => sum.add(&summary),
@@ -218,6 +222,7 @@ fn replay_line(seed: u64, fault: Option<&str>, suite: Suite) -> String {
         (None, Suite::Guarantees) => format!("replay: cargo xtask sim --seed {seed}"),
         (None, Suite::Incidents) => format!("replay: cargo xtask sim --incidents --seed {seed}"),
         (None, Suite::Histories) => format!("replay: cargo xtask sim --histories --seed {seed}"),
+        (None, Suite::Waiting) => format!("replay: cargo xtask sim --downstream --seeds {seed}"),
         (Some(fault), _) => format!("replay: cargo xtask faults --only {fault} --seed {seed}"),
     }
 }

@@ -1,6 +1,7 @@
 //! Runs one consumer through a backlog, and records its calls.
 
 use std::collections::HashSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,32 +29,61 @@ pub(super) struct Case {
     /// The mean fixed time of a listener call. Each message in the call adds `per_message` to it.
     pub(super) per_call: Duration,
     pub(super) per_message: Duration,
+    /// Each call takes one of these percentages of its time. Without that variation, all threads
+    /// would start and end their calls together.
+    pub(super) percents: &'static [u32],
+    pub(super) faults: Faults,
     /// The length of the run. It ends earlier if every message has been delivered.
     pub(super) seconds: u64,
     /// Whether the queues are revoked and reassigned at the end. The remaining calls take no time.
     pub(super) hands_over: bool,
 }
 
+/// Creates the result of an invalid message from a reason.
+type Refusal = fn(String) -> Outcome;
+
+/// The calls that do not succeed.
+#[derive(Clone, Default)]
+pub(super) struct Faults {
+    /// The service is unavailable in this period.
+    pub(super) outage: Range<Duration>,
+    /// The keys below this number are invalid, and get this result.
+    pub(super) invalid: Option<(u64, Refusal)>,
+}
+
 /// The result of a run. Only the field `repeats` includes what happens after the final rebalance.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Default)]
 pub(super) struct Ran {
     pub(super) calls: u32,
+    /// The calls that have run to their end.
+    pub(super) completed: u32,
     pub(super) messages: u32,
     pub(super) took: Duration,
-    /// The longest wait of a message that is not part of the backlog.
-    pub(super) live_wait: Duration,
+    /// From its arrival to its first call outside the outage, for each message that is not part of
+    /// the backlog.
+    pub(super) waits: Vec<Range<Duration>>,
     pub(super) repeats: u32,
+    pub(super) dead_letters: u64,
 }
 
 impl Ran {
     pub(super) fn per_second(&self) -> f64 {
         f64::from(self.messages) / self.took.as_secs_f64()
     }
+
+    /// Returns this percentile of the live messages' waits.
+    pub(super) fn live_wait(&self, percentile: usize) -> Duration {
+        let mut waits: Vec<_> = self.waits.iter().map(|wait| wait.end - wait.start).collect();
+        waits.sort_unstable();
+        waits[(waits.len() - 1) * percentile / 100]
+    }
 }
 
 struct Recorder {
     per_call: Duration,
     per_message: Duration,
+    percents: &'static [u32],
+    faults: Faults,
     random: Random,
     delivered: HashSet<(QueueId, Offset)>,
     /// The arrival times of the live messages that have not been delivered, ascending.
@@ -61,37 +91,54 @@ struct Recorder {
     ran: Ran,
 }
 
-impl Application for Arc<Mutex<Recorder>> {
-    type Request = ();
-    type Response = ();
+impl Recorder {
+    fn invalid_result(&self, message: &Message) -> Option<Outcome> {
+        let (keys, result) = self.faults.invalid?;
+        (Record::of(message).key < keys).then(|| result("invalid".to_owned()))
+    }
+}
 
-    fn begin(&mut self, _: usize, call: &[Message], now: Duration) -> ((), Cost) {
-        let Recorder { per_call, per_message, random, live, ran, .. } = &mut *self.lock();
+impl Application for Arc<Mutex<Recorder>> {
+    /// Whether the service is unavailable.
+    type Request = bool;
+    type Response = bool;
+
+    fn begin(&mut self, _: usize, call: &[Message], now: Duration) -> (bool, Cost) {
+        let recorder = &mut *self.lock();
+        if recorder.faults.outage.contains(&now) {
+            return (true, Cost::Delay(Duration::ZERO));
+        }
+        let Recorder { per_call, per_message, percents, random, live, ran, .. } = recorder;
         let mut time = *per_call;
         for message in call {
             if let Ok(index) = live.binary_search(&Record::of(message).at) {
-                ran.live_wait = ran.live_wait.max(now - live.remove(index));
+                ran.waits.push(live.remove(index)..now);
             }
             ran.messages += 1;
             time += *per_message;
         }
         ran.calls += 1;
-        // Vary the duration slightly, or all threads would start and end their calls at the same
-        // time.
-        ((), Cost::Delay(time * random.pick(&[19, 20, 21]) / 20))
+        (false, Cost::Delay(time * random.pick(percents) / 100))
     }
 
-    fn end(&mut self, (): (), _: Reply, _: Duration) {}
-
-    fn outcome(&mut self, message: &Message, (): ()) -> Handled {
-        let Recorder { delivered, ran, .. } = &mut *self.lock();
-        ran.repeats += u32::from(!delivered.insert((message.queue(), message.offset())));
-        Ok(Outcome::Done)
+    fn end(&mut self, is_down: bool, _: Reply, _: Duration) -> bool {
+        self.lock().ran.completed += 1;
+        is_down
     }
 
-    fn batch_outcome(&mut self, batch: &[Message], (): ()) -> BatchHandled {
+    fn outcome(&mut self, message: &Message, is_down: bool) -> Handled {
+        if is_down {
+            return Ok(Outcome::unavailable("it is down", None));
+        }
+        let recorder = &mut *self.lock();
+        let is_first = recorder.delivered.insert((message.queue(), message.offset()));
+        recorder.ran.repeats += u32::from(!is_first);
+        Ok(recorder.invalid_result(message).unwrap_or(Outcome::Done))
+    }
+
+    fn batch_outcome(&mut self, batch: &[Message], is_down: bool) -> BatchHandled {
         for message in batch {
-            drop(self.outcome(message, ())?);
+            assert!(matches!(self.outcome(message, is_down)?, Outcome::Done), "no batch fails");
         }
         Ok(BatchOutcome::Done)
     }
@@ -102,6 +149,8 @@ impl Case {
         let recorder = Arc::new(Mutex::new(Recorder {
             per_call: self.per_call,
             per_message: self.per_message,
+            percents: self.percents,
+            faults: self.faults.clone(),
             random: Random::new(!seed),
             delivered: HashSet::new(),
             live: self.records.iter().map(|it| it.at).filter(|at| !at.is_zero()).collect(),
@@ -113,10 +162,9 @@ impl Case {
         group.join(self.member(seed), Topic::new(self.queues, &self.records, self.metadata_max));
         let is_done = |_: &Topic| recorder.lock().delivered.len() == self.records.len();
         let took = run_until(&mut group, Duration::from_secs(self.seconds), is_done);
-        let mut ran = Ran { took, ..recorder.lock().ran };
-        if let Some(at) = recorder.lock().live.first() {
-            ran.live_wait = ran.live_wait.max(took.saturating_sub(*at));
-        }
+        let dead_letters = group.member(0).parts.source_loop.metrics(Clock.now()).dead_lettered;
+        let mut ran = Ran { took, dead_letters, ..recorder.lock().ran.clone() };
+        ran.waits.extend(recorder.lock().live.iter().filter(|at| **at < took).map(|at| *at..took));
         if self.hands_over {
             group.member(0).source.revoke();
             let released = run_until(&mut group, took + HANDOVER_MAX, Topic::is_released);
@@ -134,12 +182,12 @@ impl Case {
     fn member(&self, seed: u64) -> MemberSetup {
         let hasher = move |key: &[u8]| xxhash_rust::xxh3::xxh3_64_with_seed(key, seed);
         let mut config = Config { hasher: Some(Arc::new(hasher)), seed, ..self.config.clone() };
-        config.derive_defaults();
+        config.derive_defaults(None);
         MemberSetup {
             config,
             kind: self.kind,
             open_max: None,
-            has_sink: false,
+            has_sink: self.faults.invalid.is_some(),
             unix: Duration::ZERO,
         }
     }

@@ -2,28 +2,36 @@
 
 use std::time::{Duration, Instant};
 
+use keylane_source::wrapper::{EmptySource, Wrapper};
 use keylane_source::{
-    Commit, Committed, DefaultOrder, EndOffset, Fetch, FetchLimits, Message, MessageTracer, Offset,
-    OutputSink, Position, QueueId, QueueInfo, QueueLocks, SeekTo, Source, SourceError, SourceEvent,
-    SourceInfo, SourceStatus, SourceWaker, Traffic, Transactions,
+    Commit, Committed, EndOffset, Fetch, FetchLimits, Message, Offset, Position, QueueId, SeekTo,
+    SourceError, SourceEvent, SourceInfo,
 };
 
 use crate::time::Clock;
 
-/// A scheduled message. Its queue is its key modulo the number of queues.
+/// A scheduled message.
 #[derive(Clone, Copy)]
 pub(super) struct Record {
     pub(super) key: u64,
     /// The arrival time, which is zero for the backlog.
     pub(super) at: Duration,
+    /// The message's queue is this number modulo the number of queues.
+    pub(super) queue: u64,
 }
 
 impl Record {
+    /// Returns a record whose key selects its queue.
+    pub(super) fn new(key: u64, at: Duration) -> Self {
+        Self { key, at, queue: key }
+    }
+
     pub(super) fn of(message: &Message) -> Self {
         let number = |bytes: Option<&[u8]>| {
             u64::from_le_bytes(bytes.and_then(|it| it.try_into().ok()).expect("eight bytes"))
         };
-        Self { key: number(message.key()), at: Duration::from_micros(number(message.payload())) }
+        let at = Duration::from_micros(number(message.payload()));
+        Self { key: number(message.key()), at, queue: message.queue().index().into() }
     }
 }
 
@@ -43,19 +51,27 @@ pub(super) struct Topic {
     events: Vec<SourceEvent>,
     /// The number of queues that are revoked and not yet released.
     revoking: usize,
+    empty: EmptySource,
 }
 
 impl Topic {
     /// Creates a topic whose queues are all assigned. `records` must be sorted by arrival time.
     pub(super) fn new(queues: u32, records: &[Record], metadata_max: usize) -> Self {
         let queue = |index: u32| {
-            let is_own = |it: &Record| it.key % u64::from(queues) == u64::from(index);
+            let is_own = |it: &Record| it.queue % u64::from(queues) == u64::from(index);
             let records = records.iter().copied().filter(is_own).collect();
             let (id, committed) = (QueueId::new("t", index), Committed::None);
             Queue { id, records, next: None, is_paused: false, committed }
         };
         let (start, queues) = (Clock.now(), (0..queues).map(queue).collect());
-        let mut topic = Self { start, queues, metadata_max, events: Vec::new(), revoking: 0 };
+        let mut topic = Self {
+            start,
+            queues,
+            metadata_max,
+            events: Vec::new(),
+            revoking: 0,
+            empty: EmptySource,
+        };
         topic.assign();
         topic
     }
@@ -96,7 +112,7 @@ impl Queue {
         let to = Some(end.min(from + most)).filter(|to| *to > from)?;
         self.next = Some(to);
         let message = |index: usize| {
-            let Record { key, at } = self.records[index];
+            let Record { key, at, .. } = self.records[index];
             Message::new(self.id, Offset::new(index as u64).expect("few messages"))
                 .with_key(key.to_le_bytes().to_vec())
                 .with_payload(at.as_micros().to_le_bytes()[..8].to_vec())
@@ -107,10 +123,18 @@ impl Queue {
     }
 }
 
-impl Source for Topic {
-    fn prepare(&mut self, _: &keylane_source::Preparation) {}
+impl Wrapper for Topic {
+    type Inner = EmptySource;
 
-    fn poll(
+    fn inner(&self) -> &EmptySource {
+        &self.empty
+    }
+
+    fn inner_mut(&mut self) -> &mut EmptySource {
+        &mut self.empty
+    }
+
+    fn wrap_poll(
         &mut self,
         limits: FetchLimits,
         _: Duration,
@@ -123,89 +147,41 @@ impl Source for Topic {
         Ok(())
     }
 
-    fn seek(&mut self, queue: QueueId, to: SeekTo) {
+    fn wrap_seek(&mut self, queue: QueueId, to: SeekTo) {
         let next = if let SeekTo::Position(position) = to { position.get() } else { 0 };
         self.queue(queue).next = usize::try_from(next).ok();
     }
 
-    fn pause(&mut self, queue: QueueId) {
+    fn wrap_pause(&mut self, queue: QueueId) {
         self.queue(queue).is_paused = true;
     }
 
-    fn resume(&mut self, queue: QueueId) {
+    fn wrap_resume(&mut self, queue: QueueId) {
         self.queue(queue).is_paused = false;
     }
 
-    fn commit(&mut self, commit: Commit) {
+    fn wrap_commit(&mut self, commit: Commit) {
         let (watermark, metadata) = (commit.watermark, commit.metadata.clone());
         self.queue(commit.queue).committed = Committed::At { watermark, metadata };
         self.events.push(SourceEvent::commit_result(commit, Ok(())));
     }
 
-    fn look_up_committed(&mut self, queue: QueueId) {
+    fn wrap_look_up_committed(&mut self, queue: QueueId) {
         let committed = self.queue(queue).committed.clone();
         self.events.push(SourceEvent::looked_up(queue, committed));
     }
 
-    fn settle_start(&mut self, _: QueueId, _: SeekTo) {
+    fn wrap_settle_start(&mut self, _: QueueId, _: SeekTo) {
         unreachable!("the group starts at the first message");
     }
 
-    fn release(&mut self, _: QueueId) {
+    fn wrap_release(&mut self, _: QueueId) {
         self.revoking -= 1;
     }
 
-    fn waker(&self) -> SourceWaker {
-        SourceWaker::noop()
-    }
-
-    fn close(&mut self, _: Duration, _: &mut Vec<SourceEvent>) -> Result<(), SourceError> {
-        Ok(())
-    }
-
-    fn info(&self) -> SourceInfo {
+    fn wrap_info(&self) -> SourceInfo {
         let mut info = SourceInfo::default();
         info.metadata_max = self.metadata_max;
         info
-    }
-
-    fn queue_info(&self, _: QueueId) -> QueueInfo {
-        QueueInfo::default()
-    }
-
-    fn default_order(&self) -> Option<std::sync::Arc<dyn DefaultOrder>> {
-        None
-    }
-
-    fn confirm_end(&mut self) -> Result<bool, SourceError> {
-        Ok(true)
-    }
-
-    fn status(&self) -> SourceStatus {
-        SourceStatus::Working
-    }
-
-    fn revoke_time(&mut self, wanted: Duration) -> Duration {
-        wanted
-    }
-
-    fn traffic(&self) -> Traffic {
-        Traffic::default()
-    }
-
-    fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
-        None
-    }
-
-    fn transactions(&mut self) -> Option<&mut dyn Transactions> {
-        None
-    }
-
-    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
-        None
-    }
-
-    fn tracer(&self) -> Option<std::sync::Arc<dyn MessageTracer>> {
-        None
     }
 }

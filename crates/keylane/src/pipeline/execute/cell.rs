@@ -20,6 +20,7 @@ use crate::pipeline::shared::effects::{Effects, LetterId};
 use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::mailbox::Mailbox;
 use crate::pipeline::shared::signals::Signals;
+use crate::pipeline::shared::turn::{Lag, Turn};
 use crate::pipeline::shared::user_code::panic_text;
 use crate::pipeline::shared::{ShardHandle, Shared};
 use crate::sync::{AtomicBool, AtomicU64, Mutex, Ordering};
@@ -170,15 +171,41 @@ impl ShardCell {
         }
     }
 
-    /// Moves chunks from the channel into the shard while it has room. Returns whether the channel
-    /// was found empty.
+    /// Moves all chunks from the channel into the shard, where they can be inspected.
+    pub(crate) fn empty_channel(self: &Arc<Self>, signals: &Signals) {
+        if self.has_chunks() {
+            while self.has_chunks() {
+                self.take_chunk(signals);
+            }
+            self.notify();
+        }
+    }
+
+    /// Moves chunks from the channel into the shard while it has room, or all of them if one may
+    /// overtake the shard's messages. Returns whether the channel was found empty.
     pub(crate) fn receive_chunks(&self, shard: &mut Shard, signals: &Signals) -> bool {
         let RunsOn::Thread { mailbox, .. } = &self.runs_on else { return true };
         while shard.room() > 0 {
             let Some(chunk) = mailbox.take(signals) else { return true };
             shard.offer(chunk);
         }
-        false
+        let least = mailbox.least_lag.get();
+        if least == Lag::Far || shard.last_lag().is_none_or(|last| last <= least) {
+            return false;
+        }
+        mailbox.least_lag.reset();
+        while let Some(chunk) = mailbox.take(signals) {
+            shard.offer(chunk);
+        }
+        true
+    }
+
+    /// Returns a hint of the best turn among the messages that wait for the shard's thread.
+    pub(super) fn turn(&self, now: Instant) -> Option<Turn> {
+        let RunsOn::Thread { mailbox, owner: Some(owner), .. } = &self.runs_on else { return None };
+        let sent =
+            (mailbox.waiting() > 0).then(|| Turn { lag: mailbox.least_lag.get(), since: now });
+        owner.turn().into_iter().chain(sent).min()
     }
 
     /// [Cuts](Shard::cut_calls) the calls that have run for at least `after`: reduces each call to
@@ -294,7 +321,7 @@ impl ShardCell {
         if signal.reason().is_some() {
             reply.cancel();
         }
-        self.change(shared, |shard, out| shard.settle_ticket(id, reply, shared.clock.now(), out));
+        self.change(shared, |shard, now, out| shard.settle_ticket(id, reply, now, out));
     }
 
     /// Aborts the futures of calls that have a message of an epoch for which `is_over` is true.
@@ -303,12 +330,24 @@ impl ShardCell {
         wakers.into_iter().for_each(Waker::wake);
     }
 
-    /// Applies a change to the shard from another thread, runs its effects, and wakes the shard.
-    fn change(self: &Arc<Self>, shared: &Shared, change: impl FnOnce(&mut Shard, &mut Effects)) {
+    /// Applies a change to the shard from another thread, and runs its effects. Wakes the shard's
+    /// thread only if that thread now has something to do.
+    fn change(
+        self: &Arc<Self>,
+        shared: &Shared,
+        change: impl FnOnce(&mut Shard, Instant, &mut Effects),
+    ) {
         let mut out = Effects::default();
-        change(&mut self.shard.lock(), &mut out);
+        let mut shard = self.shard.lock();
+        let now = shared.clock.now();
+        change(&mut shard, now, &mut out);
+        let needs_driver = shard.needs_driver(now);
+        drop(shard);
         shared.apply_effects(self, &mut out);
-        self.notify();
+        // The change may have made room for a chunk that the thread has left in the channel.
+        if needs_driver || self.has_chunks() {
+            self.notify();
+        }
         shared.signals.settled();
     }
 
@@ -337,6 +376,11 @@ impl ShardCell {
     pub(crate) fn has_exited(&self) -> bool {
         self.exited.load(Ordering::Acquire)
     }
+
+    /// Returns whether the shard has exited, and has no work in flight.
+    pub(crate) fn is_finished(&self) -> bool {
+        self.has_exited() && !self.shard.lock().in_flight().is_busy()
+    }
 }
 
 impl ShardHandle for ShardCell {
@@ -354,7 +398,7 @@ impl ShardHandle for ShardCell {
         id: LetterId,
         result: Result<(), SourceError>,
     ) {
-        self.change(shared, |shard, out| shard.settle_letter(id, result, shared.clock.now(), out));
+        self.change(shared, |shard, now, out| shard.settle_letter(id, result, now, out));
     }
 }
 

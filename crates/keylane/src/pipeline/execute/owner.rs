@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::{Duration, Instant};
 
 use super::idle::Idle;
+use crate::pipeline::shared::turn::{Lag, SharedLag, Turn};
 use crate::sync::{AtomicU64, Ordering};
 
 /// A call that was expected to be fast counts as long after this time.
@@ -29,11 +30,12 @@ pub(crate) struct Owner {
     /// The deadline of the last timer that was set at the start of a fast call, in nanoseconds
     /// since `origin`. Only the shard's own thread uses this.
     timer_at: AtomicU64,
-    /// A hint: when the shard's oldest new message was pulled, in nanoseconds since `origin`, or
-    /// `u64::MAX`.
+    /// A hint: the start of the shard's best [`Turn`], in nanoseconds since `origin`, or `u64::MAX`.
+    /// `lag` is the other part of that turn.
     waiting_since: AtomicU64,
-    /// A hint: the number of pending messages if the shard serves tenants in order of arrival, or
-    /// else `usize::MAX`.
+    lag: SharedLag,
+    /// A hint: the number of pending messages, or `usize::MAX` if the shard serves tenants in fair
+    /// order.
     arrivals: AtomicUsize,
     /// `None` if the shard is *pinned*: only its own thread may run its calls.
     idle: Option<Arc<Idle>>,
@@ -49,6 +51,7 @@ impl Owner {
             is_watched,
             timer_at: AtomicU64::new(0),
             waiting_since: AtomicU64::new(u64::MAX),
+            lag: SharedLag::default(),
             arrivals: AtomicUsize::new(usize::MAX),
             idle,
         }
@@ -91,13 +94,16 @@ impl Owner {
         is_needed
     }
 
-    pub(super) fn set_waiting_since(&self, since: Option<Instant>) {
-        self.waiting_since.store(since.map_or(u64::MAX, |it| self.nanos(it)), Ordering::Relaxed);
+    pub(super) fn set_turn(&self, turn: Option<Turn>) {
+        self.lag.set(turn.map_or(Lag::Far, |turn| turn.lag));
+        let nanos = turn.map_or(u64::MAX, |turn| self.nanos(turn.since));
+        self.waiting_since.store(nanos, Ordering::Relaxed);
     }
 
-    pub(super) fn waiting_since(&self) -> Option<Instant> {
+    pub(super) fn turn(&self) -> Option<Turn> {
         let nanos = self.waiting_since.load(Ordering::Relaxed);
-        (nanos < u64::MAX).then(|| self.origin + Duration::from_nanos(nanos))
+        let since = (nanos < u64::MAX).then(|| self.origin + Duration::from_nanos(nanos))?;
+        Some(Turn { lag: self.lag.get(), since })
     }
 
     pub(super) fn set_arrivals(&self, messages: Option<usize>) {

@@ -20,7 +20,7 @@
 //! A thread steals when it has nothing to call at home. It also gives every second call to a shard
 //! that is far behind its own, because with uneven keys, one shard can fill the budget while every
 //! thread is busy. If calls take tens of milliseconds, a few messages already mean a noticeable
-//! wait, so the thread compares waiting times instead of message counts.
+//! wait, so the thread compares [turns](crate::pipeline::shared::turn) instead of message counts.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,11 +29,9 @@ use super::cell::ShardCell;
 use super::idle::Idle;
 use super::worker::{Next, Worker};
 use crate::pipeline::shard::{CUT_AFTER, Shard};
+use crate::pipeline::shared::turn::{FAR_BEHIND, Turn};
 
-/// A shard is far behind if its channel has this many times more messages than the thread's own.
-const FAR_BEHIND: usize = 4;
-
-/// The number of shards whose waiting times a thread compares after a call that took at least
+/// The number of shards whose turns a thread compares after a call that took at least
 /// [`CUT_AFTER`]. If tenants are served in order of arrival, the thread samples one shard at a time
 /// instead. It then also takes a queued offer of work after this many samples.
 const SAMPLES: usize = 16;
@@ -135,7 +133,8 @@ impl Stealer {
     /// Steals a call from a shard that is far behind, and returns whether it did. Only a sample of
     /// the shards is checked, because a full scan costs more than it gains.
     fn balance(&mut self, worker: &mut Worker, call: Duration) -> bool {
-        let shard = if let Some(at_home) = self.arrivals(self.home) {
+        let at_home = self.arrivals(self.home);
+        let shard = if let (Some(at_home), Some(_)) = (at_home, worker.tenants()) {
             self.sample_arrivals(at_home)
         } else if let Some(tenants) = worker.tenants() {
             // Tenants' backlogs are inside the shards, so channel lengths do not show them.
@@ -143,10 +142,11 @@ impl Stealer {
             let laggard = tenants.laggard().shard().filter(|_| self.sample & 1 == 0);
             laggard.or_else(|| self.idle.take_offer()).filter(|shard| *shard != self.home)
         } else if call >= CUT_AFTER {
-            self.longest_waiting(call, worker.shared.clock.now())
+            self.best_turn(call, worker.shared.clock.now())
         } else {
-            let (shard, at_home) = (self.sample, self.cells[self.home].waiting());
-            let is_behind = self.cells[shard].waiting() > FAR_BEHIND * (at_home + 1);
+            let shard = self.sample;
+            let waiting = self.arrivals(shard).unwrap_or_else(|| self.cells[shard].waiting());
+            let is_behind = waiting > FAR_BEHIND * (at_home.unwrap_or_default() + 1);
             self.sample = (shard + usize::from(!is_behind)) % self.cells.len();
             is_behind.then_some(shard)
         };
@@ -160,13 +160,13 @@ impl Stealer {
                 owner.set_arrivals(None);
             }
         } else if let Some(owner) = self.cells[shard].owner() {
-            owner.set_waiting_since(None);
+            owner.set_turn(None);
+            owner.set_arrivals(None);
         }
         has_stolen
     }
 
-    /// Returns the number of messages that wait for a shard, if it serves tenants in order of
-    /// arrival.
+    /// Returns the number of new messages that wait for a shard, if the shard has published it.
     fn arrivals(&self, shard: usize) -> Option<usize> {
         let cell = &self.cells[shard];
         Some(cell.owner()?.arrivals()? + cell.waiting())
@@ -188,15 +188,16 @@ impl Stealer {
         offered.filter(|shard| *shard != self.home)
     }
 
-    /// Returns the sampled shard whose messages have waited longest. That wait must exceed the wait
-    /// in the thread's own shard by more than the `call` duration.
-    fn longest_waiting(&mut self, call: Duration, now: Instant) -> Option<usize> {
+    /// Returns the sampled shard with the best turn. That turn must be better than the one in the
+    /// thread's own shard by its lag, or by more than the `call` duration.
+    fn best_turn(&mut self, call: Duration, now: Instant) -> Option<usize> {
         let (cells, first) = (&self.cells, self.sample);
         self.sample = (first + SAMPLES) % cells.len();
-        let since = |shard: usize| cells[shard].owner()?.waiting_since();
         let sampled = (first..first + SAMPLES.min(cells.len())).map(|it| it % cells.len());
-        let (oldest, shard) = sampled.filter_map(|shard| Some((since(shard)?, shard))).min()?;
-        let is_behind = oldest + call < since(self.home).unwrap_or(now);
+        let (best, shard) =
+            sampled.filter_map(|shard| Some((cells[shard].turn(now)?, shard))).min()?;
+        let at_home = cells[self.home].turn(now).unwrap_or(Turn { lag: best.lag, since: now });
+        let is_behind = Turn { since: best.since + call, ..best } < at_home;
         // Do not steal if the thread's own shard has a ready lane. A lane's messages run one after
         // another, so a delay cannot be made up later.
         (is_behind && !cells[self.home].shard.lock().has_ready_lane()).then_some(shard)
@@ -293,7 +294,7 @@ fn enter_call(
     }
     let call = shard.typical_call();
     if let Some(victim) = cell.owner().filter(|_| call >= CUT_AFTER || !is_home) {
-        victim.set_waiting_since(shard.waiting_since(cell.waiting()));
+        victim.set_turn(shard.turn(cell.waiting(), now));
     }
     if let Some(victim) = cell.owner() {
         victim.set_arrivals(shard.arrivals());

@@ -24,7 +24,7 @@ use super::cell::ShardCell;
 use crate::listener::{Factory, Tracer};
 use crate::outcome::{BatchHandled, Handled, Outcome};
 use crate::pipeline::flow::admission::Flow;
-use crate::pipeline::flow::permits::Permit;
+use crate::pipeline::flow::permits::{Permit, QUANTUM};
 use crate::pipeline::shard::{Call, Next, Reply, Resolution, RunCursor, Shard, Verdicts};
 use crate::pipeline::shared::Shared;
 use crate::pipeline::shared::chunk::Run;
@@ -32,8 +32,6 @@ use crate::pipeline::shared::effects::Effects;
 use crate::pipeline::shared::user_code::{in_listener, panic_text};
 use crate::sync::MutexGuard;
 
-/// How long a task keeps a permit that another shard is waiting for.
-const QUANTUM: Duration = Duration::from_millis(1);
 /// Replaces [`QUANTUM`] while the task serves a key with many waiting messages. A key's messages
 /// run one after another, so no other task could share that work.
 const BUSY_QUANTUM: Duration = Duration::from_millis(100);
@@ -154,7 +152,7 @@ impl AsyncTask {
     }
 
     fn timeout(&self) -> Option<Duration> {
-        self.flow.call_timeout
+        self.flow.timeout_of(&self.call.messages[0])
     }
 
     /// Returns the error for an aborted future if it timed out, or `None` if it was cancelled.
@@ -214,7 +212,7 @@ impl AsyncTask {
     /// returned.
     pub(crate) fn start_batch(&mut self) -> bool {
         let is_open = self.call.runs.iter().all(|run| run.epoch.is_open());
-        if !is_open || !self.shared.gate.admits() {
+        if !is_open || !self.shared.gate.admits() || self.call.is_interrupted() {
             self.verdicts.return_from(&self.call, 0);
             return false;
         }
@@ -322,11 +320,19 @@ impl AsyncTask {
             self.publish(&mut out, false);
             return now;
         }
+        let restarts = self.call.is_interrupted();
         shard.settle(&mut self.call, &mut self.verdicts, now, &mut out);
+        let may_keep = |permit: &Permit| match restarts {
+            true => !permit.is_over_limit(),
+            false => self.may_keep(permit, &shard, now),
+        };
         let continues = admits
             && out.stop.is_none()
-            && permit.as_ref().is_some_and(|permit| self.may_keep(permit, &shard, now))
+            && permit.as_ref().is_some_and(may_keep)
             && start_next(&mut shard, permit.as_ref(), now, &mut self.call, &mut out) == Next::Call;
+        if !continues && shard.driver.needs_permit {
+            shard.publish_turn(now); // The call may have freed a key with an older message.
+        }
         let needs_driver = unlock(shard, now);
         self.publish(&mut out, needs_driver);
         // Release the permit last. If this call has requested a stop, the gate is then closed
@@ -339,7 +345,8 @@ impl AsyncTask {
         let quantum = || if shard.has_busy_key() { BUSY_QUANTUM } else { QUANTUM };
         let is_due = permit.is_contested(shard.in_flight().running() + 1)
             && now >= self.started_at + quantum();
-        !is_due && !permit.is_over_limit()
+        let passes_on = permit.is_awaited() && shard.hands_permits_over() && !shard.has_busy_key();
+        !is_due && !passes_on && !permit.is_over_limit()
     }
 
     fn publish(&self, out: &mut Effects, needs_driver: bool) {
@@ -368,7 +375,7 @@ fn start_next(
 /// Unlocks the shard. Returns whether the shard's thread must be woken, to spawn a task, set a
 /// timer or exit.
 fn unlock(shard: MutexGuard<'_, Shard>, now: Instant) -> bool {
-    shard.has_work(now, shard.driver.wakes_at) || (shard.is_draining() && shard.is_drained())
+    shard.needs_driver(now)
 }
 
 async fn yield_now() {

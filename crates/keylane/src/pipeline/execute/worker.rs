@@ -204,6 +204,9 @@ impl Worker {
             !is_denied
         });
         shard.driver.needs_permit = is_denied;
+        if is_denied {
+            shard.publish_turn(now);
+        }
         self.skips_shared_channel = is_denied && self.shares_channel(cell);
         self.permit = if next == shard::Next::Call { permit } else { None };
         next

@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use super::breaker::{OUTAGE_MIN, PROBE_TIMEOUT_MIN};
-use super::evidence::{Evidence, OVERDUE_MULTIPLE, RunningCall};
+use super::evidence::{OVERDUE_MULTIPLE, RunningCall, SuccessHistory};
 
 mod cohort;
 mod estimate;
@@ -105,7 +105,7 @@ impl AdaptiveLimit {
 
     /// Returns whether the ramp-up is complete: the estimate has reached the maximum, or the
     /// service works and no messages are waiting.
-    pub(super) fn has_caught_up(&self, evidence: &Evidence) -> bool {
+    pub(super) fn has_caught_up(&self, evidence: &SuccessHistory) -> bool {
         self.estimate.limit() == self.bounds.max
             || (self.demand.is_none() && evidence.has_worked_since(self.created_at))
     }
@@ -144,7 +144,7 @@ impl AdaptiveLimit {
         &mut self.refusals
     }
 
-    pub(super) fn record(&mut self, mut sample: Sample, evidence: &Evidence, unix: Duration) {
+    pub(super) fn record(&mut self, mut sample: Sample, evidence: &SuccessHistory, unix: Duration) {
         sample.concurrency = sample.concurrency.saturating_sub(self.extra).max(1);
         let call = RunningCall { started: sample.started, failed_at: None };
         let has_hung =
@@ -159,7 +159,7 @@ impl AdaptiveLimit {
     pub(super) fn scan(
         &mut self,
         calls: &[RunningCall],
-        evidence: &Evidence,
+        evidence: &SuccessHistory,
         demand: Demand,
         latency: Duration,
         (now, unix): (Instant, Duration),

@@ -43,7 +43,7 @@ use super::permits::{Permits, Shares};
 use super::report::Latency;
 use super::rules::Rules;
 use super::tenants::{TenantTable, WorkerLimits};
-use crate::config::{Ceiling, Config, IsDecodable, Rate, Rule};
+use crate::config::{Ceiling, Config, FailurePolicy, IsDecodable, Rate, Rule};
 use crate::metrics::FlowMetrics;
 use crate::observer::Event;
 use crate::pipeline::shared::topic::Topics;
@@ -65,7 +65,11 @@ const CLOCK_STEP: Duration = Duration::from_millis(5);
 pub(crate) struct Flow {
     pub(crate) permits: Arc<Permits>,
     pub(crate) ceiling: Ceiling,
+    /// The timeout of all calls but those of independent topics that have their own.
     pub(crate) call_timeout: Option<Duration>,
+    pub(crate) shortest_timeout: Option<Duration>,
+    /// Whether any failure policy limits the attempts or their time.
+    pub(crate) limits_failures: bool,
     pub(crate) expires_tickets: bool,
     pub(crate) keys: KeyTable,
     pub(crate) tenants: Option<TenantTable>,
@@ -81,6 +85,8 @@ pub(crate) struct Flow {
     decodable: Option<IsDecodable>,
     /// Whether the failure policy limits retries, and then skips or dead-letters the message.
     gives_up: bool,
+    /// The same, for the consumer's or any independent topic's policy.
+    any_gives_up: bool,
     /// Whether the consumer has the option `stop_at_end`.
     is_backfill: bool,
     is_adaptive: bool,
@@ -129,6 +135,8 @@ struct State {
     /// A reference point for converting monotonic time to Unix time.
     wall_clock: (Instant, Duration),
     concurrency_limit: Option<usize>,
+    /// This member's share of its group's calls, which can be zero.
+    cap: Option<usize>,
     /// Whether the listener uses tickets. A ticket occupies no thread, so only an explicit
     /// concurrency limit applies then.
     has_tickets: bool,
@@ -181,10 +189,14 @@ impl Flow {
         let mut limiter = Limiter::default();
         limiter.set_rate(options.rate_limit, batch_max, now);
         limiter.set_breaker(options.breaker());
+        limiter.set_credit(config.has_key_calls());
+        let give_up_after =
+            config.failure_policies().filter_map(|policy| policy.give_up_after).min();
         let state = State {
             now,
             wall_clock: (now, unix),
             concurrency_limit: options.concurrency_limit,
+            cap: None,
             has_tickets: false,
             adaptive: options.adaptive.map(|it| AdaptiveLimit::new(bounds(it.initial), true, now)),
             limiter,
@@ -196,7 +208,7 @@ impl Flow {
             rule_changes: 0,
             releases: Releases::default(),
             events: Vec::new(),
-            canaries: config.failure.give_up_after.map(|limit| Canaries::new(limit, now)),
+            canaries: give_up_after.map(|limit| Canaries::new(limit, now)),
             impasse: Impasse::of(config),
             cooldowns: BinaryHeap::new(),
             latency: Latency::default(),
@@ -212,6 +224,8 @@ impl Flow {
             permits: Permits::new(max),
             ceiling,
             call_timeout: options.call_timeout,
+            shortest_timeout: config.call_timeouts().min(),
+            limits_failures: config.failure_policies().any(FailurePolicy::is_limited),
             expires_tickets: options.expire_tickets,
             batch_max,
             keys: KeyTable::new(config, now),
@@ -223,6 +237,7 @@ impl Flow {
             letter_budget: budget.map(|budget| Mutex::new(LetterBudget::new(budget, now))),
             decodable: config.decodable.clone(),
             gives_up: config.failure.gives_up(),
+            any_gives_up: config.failure_policies().any(FailurePolicy::gives_up),
             is_backfill: config.stop_at_end,
             is_adaptive: options.adaptive.is_some(),
             watches_calls: options.breaker().is_some()
@@ -286,6 +301,12 @@ impl Flow {
                 adaptive.set_max(limit.unwrap_or(self.ceiling.calls), state.now);
             }
         });
+    }
+
+    /// Sets a cap on concurrent calls, and returns the permits in use.
+    pub(crate) fn cap_calls(&self, calls: usize, now: Instant) -> usize {
+        self.update(now, |state| state.cap = Some(calls));
+        self.permits.in_use()
     }
 
     /// Returns how many messages the rate limit allows in `time`, or `None` without a rate limit.
@@ -473,13 +494,17 @@ impl Flow {
         let has_threads = self.ceiling.option == "shards";
         let is_enforced = is_metered || !has_threads;
         let limit = if is_enforced { limits.total } else { usize::MAX };
+        // Tenants do not see the cap. They would keep a part of it free, and so hide their demand.
+        let limit = limit.min(state.cap.unwrap_or(usize::MAX));
         let limit = limit.saturating_sub(state.cooldowns.len());
         let tokens = state.limiter.tokens(now).filter(|_| is_scarce).unwrap_or(usize::MAX);
         let probe_at = state.limiter.probe_at();
         let quota = if is_scarce { state.limiter.room(now) } else { usize::MAX };
         // Threads may take permits through the lock-free bypass. Async tasks do not need it,
         // because they renew their permits without a lock.
-        let shares = if has_threads && !is_scarce { Shares::Loose } else { Shares::Strict };
+        // The use of a cap is measured under the lock.
+        let is_loose = has_threads && !is_scarce && state.cap.is_none();
+        let shares = if is_loose { Shares::Loose } else { Shares::Strict };
         let queue = self.permits.set_limits(limit, quota, shares);
         state.is_throttled = queue.has_waiters && tokens <= queue.granted;
         state.lacks_permits = queue.has_waiters && quota > queue.granted;
@@ -526,7 +551,7 @@ fn set(flag: &AtomicBool, value: bool) {
 
 impl State {
     fn is_limited(&self) -> bool {
-        self.concurrency_limit.is_some()
+        self.concurrency_limit.or(self.cap).is_some()
             || self.adaptive.is_some()
             || self.limiter.is_limited(self.now)
     }

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::KeyHash;
-use super::evidence::Evidence;
+use super::evidence::SuccessHistory;
 use crate::config::CircuitBreaker;
 use crate::metrics::BreakerState;
 use crate::observer::Event;
@@ -93,7 +93,7 @@ pub(super) struct ConcurrentCalls {
 pub(super) struct Breaker {
     options: CircuitBreaker,
     state: State,
-    evidence: Evidence,
+    evidence: SuccessHistory,
     /// The time of the latest failure that is not yet attributed to its message or to an outage. A
     /// later successful call would show that the message itself is at fault.
     failed_at: Option<Instant>,
@@ -116,7 +116,7 @@ impl Breaker {
         Self {
             options,
             state: State::Closed(None),
-            evidence: Evidence::default(),
+            evidence: SuccessHistory::default(),
             failed_at: None,
             closed_at: None,
             past_open_time: Duration::ZERO,
@@ -137,7 +137,7 @@ impl Breaker {
     }
 
     /// Returns the record of successful calls of this breaker's consumer or tenant.
-    pub(super) fn evidence(&self) -> &Evidence {
+    pub(super) fn evidence(&self) -> &SuccessHistory {
         &self.evidence
     }
 

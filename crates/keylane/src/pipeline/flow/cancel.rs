@@ -1,8 +1,8 @@
 //! The cancellation signal of blocking calls, futures and tickets.
 //!
-//! The signal is derived from the gate and the epoch's phase, neither of which can undo a
-//! cancellation. So a cancellation that a listener has seen is still visible when its call is
-//! settled, and the failure does not count as an attempt.
+//! The signal is derived from the gate, the epoch's phase and the call's [`Interruption`], none of
+//! which can undo a cancellation. So a cancellation that a listener has seen is still visible when
+//! its call is settled, and the failure does not count as an attempt.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,6 +37,10 @@ pub enum CancelReason {
     /// The call has exceeded [`call_timeout`](crate::ConsumerBuilder::call_timeout). A failure
     /// counts as an attempt, and a success is still committed.
     TimedOut,
+    /// The call's key has a newer message, and
+    /// [`restart_on_newer`](crate::ConsumerBuilder::restart_on_newer) is set. The next call gets the
+    /// old and the new messages. A success is still committed.
+    NewerMessage,
 }
 
 impl CancelReason {
@@ -72,15 +76,22 @@ impl CancelReason {
 pub(crate) struct CancelSignal {
     pub(crate) shared: Arc<Shared>,
     pub(crate) epoch: Arc<Epoch>,
+    interruption: Option<Arc<Interruption>>,
 }
 
 impl CancelSignal {
     pub(crate) fn new(shared: &Arc<Shared>, epoch: &Arc<Epoch>) -> Self {
-        Self { shared: Arc::clone(shared), epoch: Arc::clone(epoch) }
+        Self { shared: Arc::clone(shared), epoch: Arc::clone(epoch), interruption: None }
+    }
+
+    /// Makes the signal see a call's interruption too.
+    pub(crate) fn with_interruption(self, interruption: Option<&Arc<Interruption>>) -> Self {
+        Self { interruption: interruption.cloned(), ..self }
     }
 
     pub(crate) fn reason(&self) -> Option<CancelReason> {
         CancelReason::of(&self.shared.gate, &self.epoch)
+            .or_else(|| self.interruption.as_ref()?.reason())
     }
 
     /// Returns whether a call with this deadline is cancelled or has timed out.
@@ -93,7 +104,22 @@ impl CancelSignal {
     /// reason.
     pub(crate) fn report(&self, offset: Offset, deadline: Option<Instant>) -> Option<CancelReason> {
         CancelReason::report(&self.shared.gate, &self.epoch, offset)
+            .or_else(|| self.interruption.as_ref()?.reason())
             .or_else(|| CancelReason::of_deadline(deadline, self.shared.clock))
+    }
+}
+
+/// Set once a newer message of its key has interrupted a call.
+#[derive(Debug, Default)]
+pub(crate) struct Interruption(AtomicBool);
+
+impl Interruption {
+    pub(crate) fn set(&self) {
+        self.0.store(true, Ordering::SeqCst);
+    }
+
+    pub(crate) fn reason(&self) -> Option<CancelReason> {
+        self.0.load(Ordering::SeqCst).then_some(CancelReason::NewerMessage)
     }
 }
 
@@ -115,7 +141,8 @@ impl Abort {
     /// Requests the abort. Returns the task's waker, which must be woken outside the shard's mutex.
     pub(crate) fn set(&self) -> Option<Waker> {
         self.is_set.store(true, Ordering::Relaxed);
-        self.waker.lock().take()
+        // Keep the waker, because the caller of an interruption may not wake the task during a pause.
+        self.waker.lock().clone()
     }
 
     /// Stores the waker for [`set`](Self::set). Check [`is_set`](Self::is_set) afterwards.

@@ -27,7 +27,7 @@ pub(crate) struct RunningCall {
 
 /// The usual duration and the latest start times of a service's successful calls.
 #[derive(Debug, Default, Clone, Copy)]
-pub(super) struct Evidence {
+pub(super) struct SuccessHistory {
     /// The usual call duration: a moving estimate of the 20th percentile of successful calls.
     usual: Option<Duration>,
     successes: u32,
@@ -37,7 +37,7 @@ pub(super) struct Evidence {
     timely_at: Option<Instant>,
 }
 
-impl Evidence {
+impl SuccessHistory {
     /// Returns the usual call duration, or zero before the first success.
     pub(super) fn usual(&self) -> Duration {
         self.usual.unwrap_or_default()
@@ -110,7 +110,7 @@ mod tests {
 
     #[test]
     fn a_later_success_overtakes_an_overdue_call_even_after_a_slow_success() {
-        let (mut evidence, start) = (Evidence::default(), Clock.now());
+        let (mut evidence, start) = (SuccessHistory::default(), Clock.now());
         let call = RunningCall { started: start + MS, failed_at: None };
         evidence.record_success(start, 100 * MS);
         assert!(!evidence.is_overtaken(call, start + 500 * MS));

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use keylane_source::Message;
+
 use crate::config::{Config, IndependentTopic};
 
 /// The independent topics of a consumer; usually none.
@@ -25,6 +27,16 @@ impl IndependentTopics {
         self.iter().find(|topic| topic.name.as_bytes() == name)
     }
 
+    #[inline]
+    pub(crate) fn of(&self, message: &Message) -> Option<&IndependentTopic> {
+        if self.is_empty() { None } else { self.find(message) }
+    }
+
+    #[inline(never)] // Keeps the callers small enough to be inlined.
+    fn find(&self, message: &Message) -> Option<&IndependentTopic> {
+        self.get(message.topic().as_bytes())
+    }
+
     /// Returns the sum of the topics' workers.
     pub(super) fn workers(&self) -> usize {
         self.iter().map(|topic| topic.workers).fold(0, usize::saturating_add)
@@ -33,7 +45,7 @@ impl IndependentTopics {
     /// Returns how many workers calls may use without admission by the tenant table. All of those
     /// calls could belong to one topic, so it is the smallest share of a topic that may bypass it.
     pub(super) fn direct_workers(&self) -> usize {
-        let inexact = self.iter().filter(|topic| !topic.is_limit_exact);
+        let inexact = self.iter().filter(|topic| !topic.needs_admission());
         inexact.map(|topic| topic.workers).min().unwrap_or(usize::MAX)
     }
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::agreement::Agreement;
 use super::breaker::Breaker;
-use super::evidence::Evidence;
+use super::evidence::SuccessHistory;
 use super::hold::Hold;
 use super::lease::Spare;
 use super::rate::RateLimit;
@@ -22,6 +22,9 @@ pub(super) struct Limiter {
     hold: Hold,
     agreement: Agreement,
     breaker: Option<Box<Breaker>>,
+    /// Whether a call may take more tokens than the bucket has. Otherwise a low rate would limit a call
+    /// per key to one message.
+    gives_credit: bool,
 }
 
 /// The allowance that a limiter has granted to one call.
@@ -80,6 +83,10 @@ impl Limiter {
         }
     }
 
+    pub(super) fn set_credit(&mut self, gives_credit: bool) {
+        self.gives_credit = gives_credit;
+    }
+
     /// Records the start of a call, and returns how many of the requested messages the call may
     /// contain.
     pub(super) fn take(&mut self, messages: usize, now: Instant) -> Taken {
@@ -91,7 +98,9 @@ impl Limiter {
             taken = Taken { messages: 1, is_probe: true };
         }
         if let Some(rate) = &mut self.rate {
-            taken.messages = taken.messages.min(rate.call_size());
+            if !self.gives_credit {
+                taken.messages = taken.messages.min(rate.call_size());
+            }
             rate.take(taken.messages, now);
         }
         taken
@@ -162,7 +171,7 @@ impl Limiter {
     }
 
     /// Returns the record of successful calls, which is empty if the scope has no breaker.
-    pub(super) fn evidence(&self) -> Evidence {
+    pub(super) fn evidence(&self) -> SuccessHistory {
         self.breaker().map(|breaker| *breaker.evidence()).unwrap_or_default()
     }
 

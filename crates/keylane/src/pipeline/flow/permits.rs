@@ -1,14 +1,17 @@
 //! Limits the number of concurrent calls across all shards.
 //!
 //! A thread holds a permit for one call or one [time slice](Permit::time_slice), a ticket holds it
-//! until it is settled, and an async task for as many calls as it runs in a row. If demand exceeds
-//! the limit, the shards converge on equal shares. A *grant* is a permit that is reserved for a
-//! waiting shard. The *quota* limits how many more calls may start.
+//! until it is settled, and an async task for as many calls as it runs in a row. A *grant* is a
+//! permit that is reserved for a waiting shard. The *quota* limits how many more calls may start.
+//!
+//! If demand exceeds the limit, grants follow the shards' [turns](crate::pipeline::shared::turn).
+//! Shards that publish no turn converge on equal shares, and the same order decides the grants that
+//! are due to the shards which were passed over.
 //!
 //! Invariants:
 //!
 //! 1. *No permit is free while a shard waits*, unless the quota is used up. A released permit is
-//!    granted to the waiting shard that holds the fewest, and that shard is woken.
+//!    granted to a waiting shard, and that shard is woken.
 //! 2. *A woken shard either takes the permits granted to it, or withdraws*, which passes them to
 //!    other shards.
 //! 3. *The [bypass] is open only while there is no quota, no waiter and no grant.* Its allowance is
@@ -26,6 +29,8 @@ use std::time::Duration;
 use smallvec::SmallVec;
 
 use self::bypass::Bypass;
+use crate::control::CallUsage;
+use crate::pipeline::shared::turn::{Overtakes, Turn};
 use crate::sync::{Mutex, MutexGuard};
 
 mod bypass;
@@ -35,6 +40,10 @@ mod bypass;
 /// shard ahead of it in the queue.
 const SLICE_PER_PERMIT: Duration = Duration::from_micros(100);
 const SLICE_MAX: Duration = Duration::from_millis(50);
+
+/// How long an async task keeps a permit that another shard is waiting for. Handing a permit over
+/// ends one task and spawns another.
+pub(crate) const QUANTUM: Duration = Duration::from_millis(1);
 
 /// How strictly permits are divided among the shards. The limit is exact in both cases.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -60,6 +69,7 @@ pub(crate) struct Permits {
     fair_share: AtomicUsize,
     is_over_limit: AtomicBool,
     has_quota: AtomicBool,
+    limit: AtomicUsize,
     /// The concurrency limit while threads share permits in [time slices](Permit::time_slice),
     /// otherwise zero.
     taking_turns: AtomicUsize,
@@ -82,6 +92,8 @@ struct State {
     /// Waiting shards by [rank](Account::rank).
     queue: BTreeMap<(usize, i64), Request>,
     requests: i64,
+    overtakes: Overtakes,
+    usage: CallUsage,
 }
 
 /// The permits of one shard.
@@ -93,6 +105,7 @@ struct Account {
     /// The sequence number of the shard's latest request. It is negated for a priority request, so
     /// that the request sorts first.
     request: i64,
+    turn: Option<Turn>,
 }
 
 struct Request {
@@ -116,9 +129,15 @@ pub(crate) struct Permit {
 
 impl Permits {
     pub(crate) fn new(limit: usize) -> Arc<Self> {
-        let (state, fair_share, is_over_limit, has_quota, taking_turns) = Default::default();
-        let bypass = Bypass::closed();
-        let permits = Self { state, fair_share, is_over_limit, has_quota, taking_turns, bypass };
+        let permits = Self {
+            state: Mutex::default(),
+            fair_share: AtomicUsize::default(),
+            is_over_limit: AtomicBool::default(),
+            has_quota: AtomicBool::default(),
+            limit: AtomicUsize::default(),
+            taking_turns: AtomicUsize::default(),
+            bypass: Bypass::closed(),
+        };
         permits.set_limit(limit);
         Arc::new(permits)
     }
@@ -129,7 +148,22 @@ impl Permits {
     }
 
     pub(crate) fn limit(&self) -> usize {
-        self.state.lock().limit
+        self.limit.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn has_quota(&self) -> bool {
+        self.has_quota.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether all permits together would change hands at most once per [`QUANTUM`], if each
+    /// did so after every call of this length.
+    pub(crate) fn can_afford_handover(&self, call: Duration) -> bool {
+        call >= QUANTUM.saturating_mul(u32::try_from(self.limit()).unwrap_or(u32::MAX))
+    }
+
+    /// Sets the turn of a shard's requests. `None` leaves the shard with its equal share.
+    pub(crate) fn set_turn(&self, shard: usize, turn: Option<Turn>) {
+        self.state.lock().account(shard).turn = turn;
     }
 
     /// Changes the limit, the quota and how permits are shared.
@@ -147,6 +181,14 @@ impl Permits {
     pub(super) fn in_use(&self) -> usize {
         let state = self.state.lock();
         state.taken - state.granted + self.bypass.in_use()
+    }
+
+    /// Returns the usage since the last call. It omits the bypass.
+    pub(crate) fn take_usage(&self) -> CallUsage {
+        let state = &mut *self.state.lock();
+        let usage = std::mem::take(&mut state.usage);
+        state.record_usage();
+        usage
     }
 
     /// Gives a waiting shard priority when the quota next allows a call.
@@ -242,6 +284,7 @@ impl Permits {
         let mut woken: SmallVec<_, 2> = std::iter::from_fn(|| state.grant()).collect();
         let result = change(&mut state);
         woken.extend(std::iter::from_fn(|| state.grant()));
+        state.record_usage();
         let is_loose = state.shares == Shares::Loose && state.quota.is_none();
         let has_waiters = !state.queue.is_empty();
         if is_loose && !has_waiters && state.granted == 0 && state.used() <= state.limit {
@@ -249,6 +292,7 @@ impl Permits {
         }
         let taking_turns = if is_loose && has_waiters { state.limit } else { 0 };
         self.taking_turns.store(taking_turns, Ordering::Relaxed);
+        self.limit.store(state.limit, Ordering::Relaxed);
         self.has_quota.store(state.quota.is_some(), Ordering::Relaxed);
         self.fair_share.store(state.fair_share(), Ordering::Relaxed);
         self.is_over_limit.store(state.used() > state.limit, Ordering::Relaxed);
@@ -294,6 +338,10 @@ impl State {
         self.taken + self.bypassed
     }
 
+    fn record_usage(&mut self) {
+        self.usage.record(self.taken, !self.queue.is_empty());
+    }
+
     fn has_quota(&self) -> bool {
         self.quota.is_none_or(|quota| self.granted < quota)
     }
@@ -330,16 +378,36 @@ impl State {
         request.into_iter().for_each(|request| self.enqueue(request));
     }
 
-    /// Removes the next request to grant. If the quota of further calls is a tighter limit than the
-    /// permits, the oldest request is chosen, regardless of how many permits its shard holds.
+    /// Removes the next request to grant.
     fn pop_request(&mut self) -> Option<Request> {
+        let fair = self.fair_rank()?;
+        let with_turn = |(rank, request): (&(usize, i64), &Request)| {
+            Some((self.accounts[request.shard].turn?, *rank))
+        };
+        let first = self.queue.iter().filter_map(with_turn).min();
+        // If all shards have turns with the same lag, each one's message becomes the oldest.
+        let has_other_lag = |request: &Request| {
+            self.accounts[request.shard].turn.map(|it| it.lag) != first.map(|(it, _)| it.lag)
+        };
+        let may_starve = self.queue.values().any(has_other_lag);
+        let rank = match first {
+            Some((_, rank)) if !may_starve || self.overtakes.allows_another() => rank,
+            _ => fair,
+        };
+        self.overtakes.record(may_starve && rank != fair);
+        self.queue.remove(&rank)
+    }
+
+    /// Returns the request that is next for equal shares. If the quota of further calls is a tighter
+    /// limit than the permits, that is the oldest one, however many permits its shard holds.
+    fn fair_rank(&self) -> Option<(usize, i64)> {
         let rank = match self.quota {
             Some(quota) if quota - self.granted <= self.limit - self.used() => {
-                *self.queue.keys().min_by_key(|(_, request)| *request)?
+                self.queue.keys().min_by_key(|(_, request)| *request)
             }
-            _ => return self.queue.pop_first().map(|(_, request)| request),
+            _ => self.queue.keys().next(),
         };
-        self.queue.remove(&rank)
+        rank.copied()
     }
 
     fn grant(&mut self) -> Option<Weak<dyn Waiter>> {
@@ -369,7 +437,7 @@ impl State {
 impl Permit {
     /// Returns whether the permit may be used for another call, which counts against the quota.
     pub(crate) fn renew(&self) -> bool {
-        if !self.permits.has_quota.load(Ordering::Relaxed) {
+        if !self.permits.has_quota() {
             return !self.is_over_limit();
         }
         let mut state = self.permits.state.lock();
@@ -390,6 +458,11 @@ impl Permit {
     /// permits that the shard holds.
     pub(crate) fn is_contested(&self, held: usize) -> bool {
         held > self.permits.fair_share.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether any shard waits for a permit.
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.is_contested(usize::MAX)
     }
 
     /// Returns whether the limit was lowered below the number of permits in use.
@@ -467,6 +540,25 @@ mod tests {
             first.pop();
         }
         assert_eq!((first.len(), acquire_all(&permits, 1).len()), (5, 4));
+    }
+
+    #[test]
+    fn only_a_shard_that_could_starve_interrupts_the_order_of_age() {
+        use crate::pipeline::shared::turn::Lag;
+
+        let now = crate::time::Clock.now();
+        let older = Turn { lag: Lag::Near, since: now };
+        let grants_of_newer = |newer| {
+            let (permits, wakes) = (Permits::new(0), Arc::new(AtomicUsize::new(0)));
+            for (shard, turn) in [(0, newer), (1, Some(older))] {
+                permits.set_turn(shard, turn);
+                assert!(permits.acquire(shard, 10, &wakes).is_none());
+            }
+            permits.set_limit(9);
+            permits.state.lock().accounts[0].granted
+        };
+        let newer = |lag| Some(Turn { lag, since: now + QUANTUM });
+        assert_eq!([newer(Lag::Near), newer(Lag::Far), None].map(grants_of_newer), [0, 3, 3]);
     }
 
     #[test]

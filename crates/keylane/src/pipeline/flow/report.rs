@@ -217,7 +217,7 @@ impl CallReport {
 
     /// Records each failure in its topic, and for each failed message what has succeeded since its
     /// earlier failures.
-    pub(super) fn find_witnesses(
+    pub(super) fn compare_with_successes(
         &mut self,
         breaker: &mut Breaker,
         is_tenant_down: bool,
@@ -230,7 +230,7 @@ impl CallReport {
             topic.record_failure(*lane, tenant, first_failure, now);
             blame.is_tenant_down = is_tenant_down;
             // A tenant that is down may have a topic to itself, so any other success counts.
-            blame.is_witnessed = blame.last_failure.replace(now).is_some_and(|at| {
+            blame.fails_alone = blame.last_failure.replace(now).is_some_and(|at| {
                 breaker.worked_since(at) && (is_tenant_down || topic.has_worked_since(at))
             });
             if topic.has_worked_since(first_failure) {

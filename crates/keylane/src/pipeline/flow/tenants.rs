@@ -27,7 +27,7 @@ use super::independent::IndependentTopics;
 use super::permits::Waiter;
 use super::report::CallReport;
 use super::rules::Rules;
-use crate::config::{Config, Effect, Limits, Rate, Rule, Tenants};
+use crate::config::{Calls, Config, Effect, Limits, Rate, Rule, Tenants};
 use crate::control::{TenantStatus, TenantUsage};
 use crate::observer::Event;
 use crate::pipeline::shared::failure::{Exhaustion, Suspicion};
@@ -118,6 +118,7 @@ struct State {
     rules: Arc<Rules>,
     caps: Caps,
     batch_max: usize,
+    is_per_key: bool,
     hide_keys: bool,
     give_up_after: Option<Duration>,
     workers: Workers,
@@ -157,6 +158,7 @@ impl TenantTable {
             rules: Arc::default(),
             caps: Caps::default(),
             batch_max,
+            is_per_key: config.is_per_key,
             hide_keys: config.hide_keys,
             give_up_after: independent::abandon_after(config),
             workers: Workers::new(&independent),
@@ -523,8 +525,13 @@ impl State {
         let new = || {
             let mut new =
                 Account::new(tenant, &self.rules, self.defaults, self.batch_max, self.now);
+            new.set_credit(self.is_per_key);
+            if let Some(topic) = self.independent.get(tenant.name()) {
+                new.set_credit(matches!(topic.calls, Calls::PerKey { .. }));
+                new.share = Some(Share::of(topic));
+                new.configure(&self.rules, self.defaults, self.batch_max, self.now);
+            }
             new.set_cap(&self.caps, self.batch_max, self.now);
-            new.share = self.independent.get(tenant.name()).map(Share::of);
             new
         };
         let account = self.accounts.entry(tenant.id()).or_insert_with(|| Box::new(new()));
@@ -533,6 +540,7 @@ impl State {
         let after = account.occupant();
         self.workers.replace(before, after, self.now);
         account.update_watchlist(&self.watchlist);
+        account.record_call_usage();
         let needs_settling = account.needs_settling();
         if after.running + after.joined > 0 && !std::mem::replace(&mut account.is_swept, true) {
             self.busy.push(tenant.id());

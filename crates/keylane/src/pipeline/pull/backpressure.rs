@@ -16,6 +16,7 @@
 //! | [`budget`] | divides messages and bytes among the queues |
 //! | [`overflow`] | when a large message may exceed the byte budget |
 //! | [`window`] | sizes the default limit on messages |
+//! | [`lag`] | which queues have caught up |
 //! | [`span`] | limits the distance from the watermark |
 //! | [`mod@plan`] | decides how to react to a sweep, as a pure function |
 //! | [`spill`] | when parked messages move to disk |
@@ -28,6 +29,7 @@ use keylane_source::{FetchLimits, Message};
 
 mod account;
 mod budget;
+mod lag;
 mod overflow;
 mod plan;
 mod policy;
@@ -42,6 +44,7 @@ pub(crate) use plan::{BACKLOG_POLL_TIMEOUT, Observation, PER_ITEM, Plan, SweptQu
 pub(crate) use stall::{Blocked, Stopped};
 
 use self::budget::Budget;
+use self::lag::{Lags, Remaining};
 use self::policy::Policy;
 use self::spill::Spill;
 use self::window::{Window, Workers};
@@ -50,6 +53,7 @@ use crate::listener::Factory;
 use crate::observer::Event;
 use crate::pipeline::flow::admission::Flow;
 use crate::pipeline::shard::SpillPlan;
+use crate::pipeline::shared::turn::Lag;
 
 /// Controls how often a full window of messages is refilled. The source thread is woken each time
 /// 1/n of the window's messages have finished, where n is this value.
@@ -83,6 +87,7 @@ pub(crate) struct Backpressure {
     /// set even if a hard limit is reached too. The flag triggers an inspection of the shards,
     /// which can make room by counting blocked messages as parked.
     is_window_full: bool,
+    lags: Lags,
     spill: Spill,
     sweep_at: Instant,
 }
@@ -91,12 +96,13 @@ pub(crate) struct Backpressure {
 impl Backpressure {
     pub(crate) fn new(config: &Config, factory: &Factory, flow: &Arc<Flow>, now: Instant) -> Self {
         let (policy, workers) = (Policy::new(config), Workers::new(config, factory, flow));
-        let max = Used { messages: config.in_flight_max, bytes: config.in_flight_bytes_max };
+        let max = Used { messages: config.in_flight_max.get(), bytes: config.in_flight_bytes_max };
         let window = || Window::new(max.messages, workers.window_min(), now);
         Self {
             budget: Budget::new(max, config.queue_max()),
             window: policy.has_timed_window.then(window),
             is_window_full: false,
+            lags: Lags::default(),
             spill: Spill::default(),
             sweep_at: now,
             policy,
@@ -135,6 +141,7 @@ impl Backpressure {
         self.park(account, Parked::default());
         self.release(account, account.used);
         self.budget.count_oversize(&mut account.oversize, 0);
+        self.lags = Lags::default(); // It may have been the longest queue.
     }
 
     /// Sets the bytes of a queue's outputs that wait for their commit.
@@ -185,6 +192,12 @@ impl Backpressure {
         window.measure(finished, now);
         self.is_window_full =
             self.budget.is_narrowed() && waiting.any(|it| self.budget.has_filled_window(it.used));
+    }
+
+    /// Returns the lag of the queue in `slot`, which has this many `unread` offsets.
+    pub(crate) fn lag(&mut self, slot: usize, account: &Account, unread: usize) -> Lag {
+        let remaining = Remaining { unread, in_flight: account.in_flight() };
+        self.lags.classify(slot, remaining, self.budget.window(), || self.workers.at_once())
     }
 
     /// Returns whether a backlog is blocked by a window that can still grow.

@@ -28,6 +28,7 @@ pub(crate) mod format;
 mod inherited;
 mod key_order;
 mod overtaken;
+mod problems;
 mod redelivery;
 mod sending;
 mod stored;
@@ -190,7 +191,7 @@ impl Commits {
         let stored = self.stored(config);
         // Let the committed offset lag only under the policy `Earliest`. Retention may delete the
         // messages at a lagging offset, and the other policies would then skip ahead or fail.
-        let may_lag = config.out_of_range == OutOfRange::Earliest;
+        let may_lag = config.out_of_range.unwrap_or_default() == OutOfRange::Earliest;
         let uncommitted_max = if may_lag { config.span_max } else { 0 };
         let room = Room {
             characters,
@@ -274,6 +275,16 @@ impl Commits {
         self.is_split
     }
 
+    pub(crate) fn queue(&self) -> QueueId {
+        self.queue
+    }
+
+    /// Returns whether a commit is in flight or waiting for a retry.
+    pub(crate) fn has_open_commit(&self) -> bool {
+        self.committer.is_in_flight() || self.committer.next_due().is_some()
+    }
+
+    /// Cancels the remaining parts of a commit that was split into several transactions.
     pub(crate) fn abandon_split(&mut self) {
         self.is_split = false;
     }

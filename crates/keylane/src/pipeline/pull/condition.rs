@@ -18,22 +18,23 @@ impl Condition {
         Self { since: now, report_at: now + delay }
     }
 
-    pub(crate) fn since(&self) -> Instant {
-        self.since
-    }
-
     pub(crate) fn lasting(&self, now: Instant) -> Duration {
         now.saturating_duration_since(self.since)
     }
 
-    /// Returns how long the condition has lasted, if a report is due. The next report is due when
-    /// that duration has doubled, but at least `interval_min` and at most five minutes from now.
+    /// Returns how long the condition has lasted, if a report is due.
     pub(crate) fn take_report(&mut self, now: Instant, interval_min: Duration) -> Option<Duration> {
         if now < self.report_at {
             return None;
         }
         let lasting = self.lasting(now);
-        self.report_at = now + lasting.max(interval_min).min(INTERVAL_MAX);
+        self.report_at = now + next_interval(lasting, interval_min);
         Some(lasting)
     }
+}
+
+/// Returns the time until the next report of a condition of this `age`. It is due when the age has
+/// doubled, but after at least `interval_min` and at most five minutes.
+pub(crate) fn next_interval(age: Duration, interval_min: Duration) -> Duration {
+    age.max(interval_min).min(INTERVAL_MAX)
 }

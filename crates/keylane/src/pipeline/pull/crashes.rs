@@ -20,7 +20,7 @@
 //! The pauses have a time [budget](pause::Pause). If a decision would need a longer pause, the
 //! message runs with the others instead, and the next start tries again.
 //!
-//! [`Evidence`](evidence::Evidence) is the state of one queue, and `queues/isolator.rs` decides
+//! [`CrashRecord`](evidence::CrashRecord) is the state of one queue, and `queues/isolator.rs` decides
 //! which message runs alone. In the shards, the epoch's *turnstile* enforces their decisions: it
 //! stops each affected message until the source thread has granted it a *pass*, the permission for
 //! one call.

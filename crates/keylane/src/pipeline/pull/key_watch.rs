@@ -15,6 +15,7 @@ use keylane_source::{Message, Source};
 use crate::config::Config;
 use crate::health::{Problem, ProblemKind};
 use crate::observer::Event;
+use crate::pipeline::pull::finding::{Finding, Subject};
 use crate::pipeline::route::order::Admit;
 use crate::pipeline::shared::chunk::{Route, Target};
 
@@ -48,7 +49,6 @@ struct Topic {
     keyless: Share,
     repeats: Repeats,
     fix_for_no_keys: Option<&'static str>,
-    warned: Vec<ProblemKind>,
 }
 
 /// Wraps an admission, and samples the routing result of its messages.
@@ -64,7 +64,7 @@ impl KeyWatch {
         let expected = Expected {
             is_ordered_by_key: config.routing().is_some(),
             uses_own_keys: config.route_by.is_none(),
-            allows_keyless: config.no_key_is_explicit,
+            allows_keyless: config.no_key.is_some(),
             layer: config.key_advice.clone(),
         };
         Self {
@@ -97,32 +97,30 @@ impl KeyWatch {
         Some(Sampled { admission, topic, hasher: counts_repeats.then_some(&self.hasher) })
     }
 
-    /// Reports a topic's findings right after sampling, because a short-lived consumer may stop
-    /// before the next tick.
-    pub(super) fn warn(&mut self, name: &'static str, report: impl FnMut(Event)) {
-        if let Some(topic) = self.topics.get_mut(name) {
-            topic.warn(name, &self.expected, report);
-        }
-    }
-
-    /// Starts a new sample for each topic, and reports the warnings that have become due.
-    pub(super) fn tick(&mut self, mut report: impl FnMut(Event)) {
-        for (name, topic) in &mut self.topics {
+    /// Starts a new sample for each topic.
+    pub(super) fn tick(&mut self) {
+        for topic in self.topics.values_mut() {
             topic.sampled = 0;
-            topic.warn(name, &self.expected, &mut report);
         }
     }
 
-    pub(super) fn problems(&self) -> impl Iterator<Item = Problem> {
-        let missing = self.expected.layer.as_ref().and_then(|layer| layer.missing_field());
-        let of_topics = self.topics.iter().flat_map(|(name, topic)| {
-            let found = topic.findings(name, &self.expected, &[]);
-            found.map(move |(kind, what)| Problem::new(kind, None, format!("{name}: {what}")))
-        });
-        missing
-            .map(|what| Problem::new(ProblemKind::KeyMissing, None, what))
-            .into_iter()
-            .chain(of_topics)
+    /// Returns a problem if the messages lack the field from which a service takes their key.
+    pub(super) fn missing_field(&self) -> Option<Problem> {
+        let what = self.expected.layer.as_ref()?.missing_field()?;
+        Some(Problem::new(ProblemKind::KeyMissing, None, what))
+    }
+
+    pub(super) fn findings(&self) -> impl Iterator<Item = Finding> {
+        self.topics.iter().flat_map(|(&name, topic)| {
+            let found = [
+                (ProblemKind::KeyMissing, topic.describe_keyless(name, &self.expected)),
+                (ProblemKind::KeysNeverRepeat, topic.describe_unique(name, &self.expected)),
+            ];
+            found.into_iter().filter_map(move |(kind, what)| {
+                let event = Event::UnsuitableKeys { topic: name, what: what? };
+                Some(Finding::new(Subject::Keys(name, kind), kind, None, event))
+            })
+        })
     }
 }
 
@@ -142,27 +140,6 @@ impl Topic {
             }
             _ => self.keyless.add(false),
         }
-    }
-
-    fn warn(&mut self, name: &'static str, expected: &Expected, mut report: impl FnMut(Event)) {
-        for (kind, what) in self.findings(name, expected, &self.warned) {
-            self.warned.push(kind);
-            report(Event::UnsuitableKeys { topic: name, what });
-        }
-    }
-
-    fn findings(
-        &self,
-        name: &str,
-        expected: &Expected,
-        except: &[ProblemKind],
-    ) -> impl Iterator<Item = (ProblemKind, String)> + use<> {
-        let find = |kind, describe: &dyn Fn() -> Option<String>| {
-            if except.contains(&kind) { None } else { Some((kind, describe()?)) }
-        };
-        let keyless = find(ProblemKind::KeyMissing, &|| self.describe_keyless(name, expected));
-        let unique = find(ProblemKind::KeysNeverRepeat, &|| self.describe_unique(name, expected));
-        keyless.into_iter().chain(unique)
     }
 
     fn describe_keyless(&self, name: &str, expected: &Expected) -> Option<String> {

@@ -30,7 +30,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use keylane_source::{Committed, EndOffset, QueueId, SeekTo, SourceError, SourceEvent, Watermark};
+use keylane_source::{Committed, QueueId, SeekTo, SourceError, SourceEvent, Watermark};
 
 mod admission;
 mod barrier;
@@ -38,6 +38,7 @@ mod carry;
 mod closing;
 mod commits;
 mod control;
+mod crash_state;
 mod crashes;
 mod deadlines;
 mod drain;
@@ -54,6 +55,7 @@ mod retention;
 mod snapshot;
 mod standstill;
 mod starting;
+mod state;
 #[cfg(test)]
 mod tests;
 mod uncommitted;
@@ -61,20 +63,21 @@ mod uncommitted;
 pub(crate) use closing::Closing;
 pub(super) use deadlines::short_wait;
 pub(crate) use reading::Reading;
+pub(crate) use state::State;
 
 use self::barrier::Barriers;
 use self::carry::Carried;
 use self::control::Restart;
+use self::crash_state::CrashState;
 use self::deadlines::Deadlines;
 use self::drain::Drain;
-use self::end::{Ends, Origin};
+use self::end::{Origin, QueueEnd};
+use self::lease::Lease;
 use self::lock::QueueLock;
-use self::starting::{Starting, WaitsFor};
+use self::starting::WaitsFor;
 use super::commit::{Ahead, Commits};
 use super::context::StepContext;
-use super::crashes::evidence::Evidence;
 use crate::observer::Event;
-use crate::pipeline::shard::retry::INTERNAL_RETRY_POLICY;
 use crate::pipeline::shared::epoch::{Epoch, Phase};
 use crate::pipeline::shared::outputs::Outputs;
 
@@ -87,19 +90,15 @@ pub(crate) struct Queue {
     pub(crate) id: QueueId,
     /// The queue's index in this consumer. It never changes, even across assignments.
     pub(crate) slot: usize,
-    pub(super) state: State,
+    pub(crate) state: State,
     /// The deadlines of a revocation, while the queue is being levelled for it.
     revocation: Option<Deadlines>,
     /// The final progress of the last epoch, once that has ended.
     last_progress: EpochProgress,
-    commits: Commits,
-    end: EndOffset,
-    lock: QueueLock,
-    /// When the group membership lease expires. `None` if the source reports no lease.
-    lease: Option<Instant>,
-    /// Whether the last lease renewal proved that no other member has owned the queue since the
-    /// previous renewal.
-    is_lease_continuous: bool,
+    pub(super) commits: Commits,
+    pub(super) end: QueueEnd,
+    pub(super) lock: QueueLock,
+    pub(super) lease: Lease,
     /// How long messages have been failing. This state is carried over to later epochs.
     carried: Carried,
     /// Whether the queue may have something new to commit.
@@ -107,11 +106,9 @@ pub(crate) struct Queue {
     /// The error that keeps the source from fetching this queue, and when it began.
     stalled: Option<(SourceError, Instant)>,
     /// When the application paused the queue, or `None` if it is not paused. Survives reassignment.
-    paused_at: Option<Instant>,
+    pub(super) paused_at: Option<Instant>,
     /// The target of the application's last seek in this assignment.
     seek_target: Option<SeekTo>,
-    /// The queue's latest end offset, and the offset at which `stop_at_end` stops.
-    ends: Option<Ends>,
     /// The grace periods of calls that still run in fenced epochs. Survives reassignment.
     fenced: Vec<Drain>,
     /// Whether the last epoch may have left a barrier (a message that runs alone) in flight.
@@ -119,33 +116,7 @@ pub(crate) struct Queue {
     ended_at_barrier: bool,
     /// Whether the last assignment ended while a commit with outputs was in flight.
     ended_in_transaction: bool,
-    /// The state of crash isolation, which finds a message that kills the process. It stores its
-    /// *mark*, a record of crashes, with commits. `None` if it is off, or before the first epoch.
-    evidence: Option<Box<Evidence>>,
-}
-
-/// The lifecycle state of a queue.
-///
-/// The compiler does not find every place that a new variant affects. Also check:
-///
-/// - in this file: which events leave the state (`handle`), how it handles a reset and an error,
-///   and what it waits for (`is_assigned`, `has_timers`, `tick`);
-/// - in `lock.rs`: how it handles a lost lock (`lock_lost` restarts the queue unless it is
-///   `Closing`);
-/// - in `inspect.rs`: its health problems, and its description in the stop report;
-/// - in `shared/`, if the consumer's handle triggers the state: a request for the next step.
-#[derive(Debug)]
-pub(crate) enum State {
-    /// Not assigned to this consumer.
-    Gone,
-    /// Assigned, but waiting for a lock, a lease or the committed offset before it can be consumed.
-    Starting(Starting),
-    /// The queue is being consumed.
-    Reading(Reading),
-    /// Revoked, and waiting for its running calls and its final commit before it is released.
-    Closing(Closing),
-    /// Stopped by a fatal error. Its committed offset no longer changes.
-    Failed(SourceError),
+    pub(super) crashes: CrashState,
 }
 
 /// A summary of an epoch's progress.
@@ -168,36 +139,19 @@ impl Queue {
             revocation: None,
             last_progress: EpochProgress::default(),
             commits: Commits::new(id),
-            end: EndOffset::Unknown,
+            end: QueueEnd::default(),
             lock: QueueLock::default(),
-            lease: None,
-            is_lease_continuous: false,
+            lease: Lease::default(),
             carried: Carried::default(),
             may_need_commit: false,
             stalled: None,
             paused_at: None,
             seek_target: None,
-            ends: None,
             fenced: Vec::new(),
             ended_at_barrier: false,
             ended_in_transaction: false,
-            evidence: None,
+            crashes: CrashState::new(id),
         }
-    }
-
-    /// Returns whether the queue is assigned and has not failed, and so gets a share of the budget.
-    pub(crate) fn is_assigned(&self) -> bool {
-        !matches!(self.state, State::Gone | State::Failed(_))
-    }
-
-    /// Returns whether the queue is unassigned. A failed queue is neither gone nor `is_assigned`.
-    pub(super) fn is_gone(&self) -> bool {
-        matches!(self.state, State::Gone)
-    }
-
-    /// Returns whether the queue has an epoch, either running or closing.
-    pub(super) fn has_epoch(&self) -> bool {
-        self.reading().is_some()
     }
 
     /// Returns whether [`tick`](Self::tick) must be called in every step.
@@ -210,7 +164,7 @@ impl Queue {
             || self
                 .reading()
                 .is_some_and(|reading| reading.restart.is_some() || reading.failure.is_some())
-            || (self.has_epoch() && self.commits.is_withdrawing())
+            || (self.reading().is_some() && self.commits.is_withdrawing())
     }
 
     /// Handles a source event for this queue, which must be assigned.
@@ -244,12 +198,12 @@ impl Queue {
         self.may_need_commit = may_need_commit;
         self.fenced = fenced;
         if cx.config.queue_locks && cx.source.locks().is_some() {
-            self.start(WaitsFor::Lock, Some(cx.now), cx.now);
+            self.state.start(WaitsFor::Lock, Some(cx.now), cx.now);
         } else if ended_in_transaction {
             // The `committed` offset may predate the last transaction, even a completed one.
             self.look_up(cx);
         } else {
-            self.start(WaitsFor::CommittedOffset, None, cx.now);
+            self.state.start(WaitsFor::CommittedOffset, None, cx.now);
             self.handle_lookup(committed, cx);
         }
     }
@@ -257,7 +211,7 @@ impl Queue {
     /// Requests the committed offset, as soon as no commit with outputs can still change it.
     fn look_up(&mut self, cx: &mut StepContext<'_>) {
         let retry_at = self.commits.committer().is_storing_outputs().then(|| cx.now + COMMIT_CHECK);
-        self.start(WaitsFor::CommittedOffset, retry_at, cx.now);
+        self.state.start(WaitsFor::CommittedOffset, retry_at, cx.now);
         if retry_at.is_none() {
             cx.source.look_up_committed(self.id);
         }
@@ -286,7 +240,7 @@ impl Queue {
             }
             Committed::None if starting.waits_for == WaitsFor::Start => {
                 let error = SourceError::retryable("the group's start position is unresolved");
-                self.handle_lookup_failure(error, cx);
+                starting.record_failure(self.id, error, cx);
             }
             Committed::None => {
                 // The start position depends on the whole topic: a queue that was added to a topic
@@ -295,23 +249,12 @@ impl Queue {
                 starting.retry_at = None;
                 cx.source.settle_start(self.id, start);
             }
-            Committed::Failed(error) => self.handle_lookup_failure(error, cx),
+            Committed::Failed(error) => starting.record_failure(self.id, error, cx),
             other => {
                 let error = SourceError::retryable(format!("unknown response {other:?}"));
-                self.handle_lookup_failure(error, cx);
+                starting.record_failure(self.id, error, cx);
             }
         }
-    }
-
-    fn handle_lookup_failure(&mut self, error: SourceError, cx: &mut StepContext<'_>) {
-        let State::Starting(starting) = &mut self.state else { return };
-        let failures = starting.failures.saturating_add(1);
-        let again_in = INTERNAL_RETRY_POLICY.delay(failures, &mut cx.numbers.random);
-        starting.waits_for = WaitsFor::CommittedOffset;
-        starting.failures = failures;
-        starting.retry_at = Some(cx.now + again_in);
-        starting.last_error = Some(error.clone());
-        cx.report(Event::LookUpFailed { queue: self.id, error, failures, again_in });
     }
 
     /// Begins an epoch at `from`. `acknowledged` is the offset known to be committed, if any.
@@ -344,7 +287,7 @@ impl Queue {
         reading.barriers = Barriers::new(self.ended_at_barrier);
         reading.check_inherited_order(cx);
         self.state = State::Reading(reading);
-        self.begin_evidence(from, cx);
+        self.crashes.begin_epoch(from, cx);
         let position = match from {
             SeekTo::Position(position) => Some(position),
             _ => None,
@@ -365,7 +308,7 @@ impl Queue {
     /// Ends the epoch without waiting for its running calls. Async calls are cancelled after a
     /// grace period.
     fn interrupt(&mut self, phase: Phase, cx: &mut StepContext<'_>) -> Drain {
-        let drain = self.end_epoch(phase, cx.config.revoke_timeout, cx);
+        let drain = self.end_epoch(phase, cx.config.revoke_timeout.get(), cx);
         // Losing the queue during a revocation or restart must not extend the running grace period.
         let earlier = match &self.state {
             State::Closing(closing) => Some(&closing.drain),
@@ -381,9 +324,9 @@ impl Queue {
     /// Ends the epoch and frees its budget. No further call starts, and running calls may complete
     /// within the `grace` period.
     fn end_epoch(&mut self, phase: Phase, grace: Duration, cx: &mut StepContext<'_>) -> Drain {
-        self.drop_suspended();
+        self.state.drop_suspended();
         if phase.counts_results() {
-            self.keep_census(cx.shards, cx.config);
+            self.state.keep_census(&self.commits, cx.shards, cx.config);
         }
         self.ended_at_barrier =
             self.reading().map_or(self.ended_at_barrier, |reading| reading.barriers.may_run());
@@ -406,7 +349,7 @@ impl Queue {
     fn handle_loss(&mut self, cx: &mut StepContext<'_>) {
         let is_busy = self.fence(cx);
         let unfinished = self.progress().unfinished;
-        self.release_lock(!is_busy, cx);
+        self.lock.release(!is_busy, &self.commits, cx);
         self.mark_gone();
         cx.report(Event::Lost { queue: self.id, unfinished });
     }
@@ -451,7 +394,7 @@ impl Queue {
         self.last_progress = self.progress();
         self.state = State::Failed(error.clone());
         // Release the lock so that another member can try.
-        self.release_lock(!is_busy, cx);
+        self.lock.release(!is_busy, &self.commits, cx);
         cx.source.pause(self.id);
         cx.report(Event::QueueFailed { queue: self.id, error });
     }
@@ -476,10 +419,10 @@ impl Queue {
             State::Reading(_) => self.fail_when_finished(cx),
             _ => {}
         }
-        if self.commits.is_withdrawing() && self.has_budget() {
+        if self.commits.is_withdrawing() && self.state.has_budget() {
             self.commit(cx);
         }
-        renews && self.is_assigned() // The queue may have been released in this tick.
+        renews && self.state.is_assigned() // The queue may have been released in this tick.
     }
 
     /// Returns when [`tick`](Self::tick) next has work to do.
@@ -501,7 +444,7 @@ impl Queue {
         state
             .into_iter()
             .chain(levelling)
-            .chain(self.lock_due())
+            .chain(self.lock.next_due(&self.state))
             .chain(self.commits.sending().next_due())
             .chain(self.fenced.iter().map(Drain::until))
             .min()
@@ -520,31 +463,12 @@ impl Queue {
     }
 
     pub(super) fn reading_mut(&mut self) -> Option<&mut Reading> {
-        match &mut self.state {
-            State::Reading(reading) => Some(reading),
-            State::Closing(closing) => closing.reading.as_mut(),
-            State::Gone | State::Starting(_) | State::Failed(_) => None,
-        }
-    }
-
-    /// Returns the offset below which every message is finished, or `None` if it is not known yet.
-    pub(crate) fn watermark(&mut self) -> Option<Watermark> {
-        self.reading_mut()?.watermark()
+        self.state.reading_mut()
     }
 
     /// Returns the progress of the current epoch, or else of the last one.
     pub(super) fn progress(&mut self) -> EpochProgress {
         let left = self.last_progress;
         self.reading_mut().map_or(left, Reading::progress)
-    }
-}
-
-impl State {
-    fn reading(&self) -> Option<&Reading> {
-        match self {
-            Self::Reading(reading) => Some(reading),
-            Self::Closing(closing) => closing.reading.as_ref(),
-            Self::Gone | Self::Starting(_) | Self::Failed(_) => None,
-        }
     }
 }

@@ -3,8 +3,10 @@
 //!
 //! A queue is listed while it has a *backlog* (fetched messages that wait for room in the in-flight
 //! budget), progress to commit, or a running timer. Backlogs are admitted in rotating order, so
-//! that the queues share the budget fairly.
+//! that the queues share the budget fairly. Queues that have caught up come first, in three
+//! rounds out of four.
 
+use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,6 +19,8 @@ use super::listed::Listed;
 use super::queue::{Queue, State};
 use crate::pipeline::route::router::Recipient;
 use crate::pipeline::shard::Sweep;
+use crate::pipeline::shared::turn::FAIR_ROUND;
+use crate::report::QueueReport;
 
 mod isolator;
 
@@ -83,7 +87,7 @@ impl Queues {
         }
         if let SourceEvent::Assigned { committed, .. } = event {
             let slot = self.slots.get(&id).copied().unwrap_or_else(|| self.add(id, cx));
-            if self.all[slot].is_assigned() {
+            if self.all[slot].state.is_assigned() {
                 // The queue was assigned again without a reported loss, so end the old assignment.
                 let lost = SourceEvent::lost(id);
                 self.change(slot, cx, |queue, cx| queue.handle(lost, cx));
@@ -91,7 +95,7 @@ impl Queues {
             return self.change(slot, cx, |queue, cx| queue.handle_assignment(committed, cx));
         }
         let slot = self.slots.get(&id).copied();
-        match slot.filter(|&slot| self.all[slot].is_assigned()) {
+        match slot.filter(|&slot| self.all[slot].state.is_assigned()) {
             Some(slot) => {
                 if matches!(event, SourceEvent::Fetched(_)) {
                     self.divide_budget(cx);
@@ -118,7 +122,7 @@ impl Queues {
             if let SourceEvent::Lost { queue, .. } = event
                 && let Some(&slot) = self.slots.get(queue)
             {
-                self.all[slot].abandon_split();
+                self.all[slot].commits.abandon_split();
             }
         }
     }
@@ -146,13 +150,13 @@ impl Queues {
         change: impl FnOnce(&mut Queue, &mut StepContext<'_>),
     ) {
         let queue = &mut self.all[slot];
-        let was_assigned = queue.is_assigned();
+        let was_assigned = queue.state.is_assigned();
         change(queue, cx);
-        self.needs_budget_division |= was_assigned != queue.is_assigned();
+        self.needs_budget_division |= was_assigned != queue.state.is_assigned();
         if queue.has_timers() {
             self.timed.add(slot);
         }
-        if let Some(due) = queue.lease_due() {
+        if let Some(due) = queue.lease.next_due(&queue.state) {
             self.leases_due = Some(self.leases_due.map_or(due, |known| known.min(due)));
         }
         if queue.has_backlog() {
@@ -196,7 +200,7 @@ impl Queues {
             Some(reading) => reading.account.used(),
             None => Used::default(),
         };
-        self.all.iter().filter(|queue| queue.is_assigned()).map(used)
+        self.all.iter().filter(|queue| queue.state.is_assigned()).map(used)
     }
 
     /// Returns the budget accounts of the queues that have a backlog.
@@ -239,7 +243,7 @@ impl Queues {
     /// Returns the fewest finished messages that can let a queue pass its barrier.
     pub(super) fn unfinished_before_barrier(&self) -> Option<u64> {
         let queues = self.backlogged.iter().map(|slot| &self.all[slot]);
-        queues.filter_map(Queue::unfinished_before_barrier).min()
+        queues.filter_map(|queue| queue.state.unfinished_before_barrier()).min()
     }
 
     /// Admits from each queue's backlog, rotating the order between rounds. With `has_canary`, a
@@ -253,8 +257,13 @@ impl Queues {
         let admit = if has_canary { Queue::admit_with_canary } else { Queue::admit };
         self.rotation = (self.rotation + 1) % self.backlogged.len();
         let mut slots = self.backlogged.take_rotated(self.rotation);
+        match cx.numbers.step.is_multiple_of(FAIR_ROUND) {
+            true => slots.sort_by_key(|&slot| Reverse(self.all[slot].state.lag())),
+            false => slots.sort_by_key(|&slot| self.all[slot].state.lag()),
+        }
         if slots.len() as u64 > LONGEST_FIRST && cx.numbers.step.is_multiple_of(LONGEST_FIRST) {
-            let longest = (0..slots.len()).max_by_key(|&index| self.all[slots[index]].unread());
+            let unread = |queue: &Queue| queue.reading().map(|reading| queue.end.unread(reading));
+            let longest = (0..slots.len()).max_by_key(|&index| unread(&self.all[slots[index]]));
             slots[..=longest.expect("there are several")].rotate_right(1);
         }
         for slot in slots {
@@ -286,7 +295,9 @@ impl Queues {
     pub(super) fn tick(&mut self, cx: &mut StepContext<'_>) {
         if self.leases_due.is_some_and(|due| due <= cx.now) {
             self.leases_due = None;
-            for queue in self.all.iter().filter(|queue| queue.lease_due().is_some()) {
+            for queue in
+                self.all.iter().filter(|queue| queue.lease.next_due(&queue.state).is_some())
+            {
                 self.timed.add(queue.slot);
             }
         }
@@ -320,7 +331,7 @@ impl Queues {
         let lease = locks.lease();
         let queues: Vec<_> = slots.iter().map(|&slot| self.all[slot].id).collect();
         for &slot in slots {
-            self.all[slot].record_lock_request(tag, lease, cx.now);
+            self.all[slot].lock.record_request(tag, lease, cx.now);
             self.timed.add(slot);
         }
         locks.acquire(&queues, tag);
@@ -342,7 +353,7 @@ impl Queues {
             self.change(slot, cx, Queue::commit);
             // Keep the queue listed while its commit is in flight or backing off, because that
             // commit may fail or become outdated.
-            if self.all[slot].has_open_commit() {
+            if self.all[slot].commits.has_open_commit() {
                 self.uncommitted.add(slot);
             }
         }
@@ -351,7 +362,7 @@ impl Queues {
     /// Starts to store the waiting outputs of all queues.
     pub(super) fn flush_outputs(&mut self, cx: &mut StepContext<'_>) {
         for slot in 0..self.all.len() {
-            if self.all[slot].needs_flush() {
+            if self.all[slot].state.needs_flush() {
                 self.change(slot, cx, Queue::flush_outputs);
             }
         }
@@ -370,7 +381,7 @@ impl Queues {
     /// Commits every queue, and returns whether all final commits are acknowledged.
     pub(super) fn commit_all(&mut self, cx: &mut StepContext<'_>) -> bool {
         for queue in &mut self.all {
-            queue.release_mark(cx);
+            queue.crashes.release(cx);
         }
         for slot in 0..self.all.len() {
             self.change(slot, cx, Queue::commit);
@@ -381,6 +392,18 @@ impl Queues {
             }
         }
         true
+    }
+
+    /// Releases the queues whose work has ended during a stop, and appends their entries for the stop
+    /// report.
+    pub(super) fn release_idle(
+        &mut self,
+        reports: &mut Vec<QueueReport>,
+        cx: &mut StepContext<'_>,
+    ) {
+        for slot in 0..self.all.len() {
+            self.change(slot, cx, |queue, cx| reports.extend(queue.release_if_idle(cx)));
+        }
     }
 
     /// Fences every epoch at shutdown, and sends a last commit for each unacknowledged watermark.
@@ -398,7 +421,8 @@ impl Queues {
         cx: &mut StepContext<'_>,
     ) {
         let Some(locks) = cx.source.locks() else { return };
-        let free = self.all.iter().filter(|queue| queue.has_free_lock() && is_free(queue.id));
+        let free =
+            self.all.iter().filter(|queue| queue.lock.is_free(&queue.commits) && is_free(queue.id));
         let free: Vec<_> = free.map(|queue| queue.id).collect();
         if !free.is_empty() {
             locks.release(&free);
@@ -425,15 +449,14 @@ impl Queues {
         for slot in self.backlogged.iter() {
             self.all[slot].watch_backlog(tick, cx);
         }
-        for slot in self.timed.iter() {
-            self.all[slot].watch_start(cx);
-        }
         for queue in self.all.iter_mut() {
-            queue.watch_oldest(cx);
-            queue.watch_due(cx);
-            queue.watch_newest(cx);
-            queue.watch_uncommitted(cx);
-            queue.detach_old_outputs();
+            queue.end.watch_due(queue.id, cx);
+            queue.state.detach_old_outputs();
+            if let Some(reading) = queue.state.reading_mut() {
+                reading.watch_oldest(queue.paused_at, &queue.end, cx);
+                reading.watch_newest(cx);
+                reading.watch_uncommitted(cx);
+            }
         }
     }
 }

@@ -32,15 +32,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hdrhistogram::Histogram;
-use keylane_source::advice::Symptom;
 use keylane_source::{FetchLimits, Source, SourceError, SourceEvent, SourceStatus};
 
 use self::at_end::{AtEnd, END_CHECK};
 use self::flow_timer::FlowTimer;
-use self::holds::Holds;
-use self::lasting::LastingFailures;
-use self::lock_wait::LockWait;
 use self::newest::NewestSweep;
+use self::problems::Problems;
 use self::remainder::RemainderWatch;
 use self::slow_calls::SlowCalls;
 use self::source_health::SourceHealth;
@@ -62,19 +59,16 @@ use crate::pipeline::route::order::{Layout, Order};
 use crate::pipeline::route::router::Router;
 use crate::pipeline::shard::latencies;
 use crate::pipeline::shared::Shared;
-use crate::pipeline::shared::gate::GateState;
 
 pub(crate) mod at_end;
 mod control;
 mod crashes;
 mod flow_timer;
-mod holds;
 mod inspect;
-mod lasting;
 mod linger;
-mod lock_wait;
 mod newest;
 mod outputs;
+mod problems;
 mod remainder;
 mod replay;
 mod shutdown;
@@ -124,18 +118,14 @@ pub(crate) struct SourceLoop {
     /// The reason why `stop_at_end` could not reach the end of the queues. `None` unless it gave
     /// up.
     incomplete: Option<String>,
-    /// Reports work that the application holds back on purpose: a paused consumer, and keys that
-    /// the listener keeps postponing.
-    holds: Holds,
     keys: KeyWatch,
     pace: Option<RoutingPace>,
-    lock_wait: LockWait,
     stalls: Stalls,
-    lasting: LastingFailures,
     utilization: Utilization,
     flow: FlowTimer,
     isolator: Option<Box<Isolator>>,
     health: SourceHealth,
+    problems: Problems,
     /// The readiness last reported to the observer.
     is_ready: bool,
     /// The state of the shutdown. `None` until a shutdown begins.
@@ -188,16 +178,14 @@ impl SourceLoop {
             remainder: RemainderWatch::default(),
             replay: replay::ReplayWatch::new(&config),
             incomplete: None,
-            holds: Holds::new(config.stall_after),
             keys: KeyWatch::new(&config),
             pace: RoutingPace::new(&config),
-            lock_wait: LockWait::default(),
             stalls: Stalls::new(now + TICK),
-            lasting: LastingFailures::new(config.stall_after, now),
             utilization: Utilization::default(),
             flow: FlowTimer::new(factory, flow),
             isolator,
             health: SourceHealth::new(now),
+            problems: Problems::new(config.stall_after, now),
             is_ready: false,
             stopping: None,
             fatal: None,
@@ -344,7 +332,8 @@ impl SourceLoop {
     /// behind long listener calls.
     fn send_to_shards(&mut self, now: Instant) {
         self.router.flush();
-        self.slow_calls.after_flush(&mut self.router, &self.shards, &self.shared, now);
+        let interrupts = self.config.interrupts();
+        self.slow_calls.after_flush(&mut self.router, &self.shards, &self.shared, interrupts, now);
         if let Some(sweep) = &mut self.newest
             && (self.queues.have_backlogs() || self.router.has_overflow())
         {
@@ -382,16 +371,6 @@ impl SourceLoop {
             // Polling a failing source at once would only fail again, in a busy loop.
             (Step::Poll(wait), Some(delay)) => Step::BackOff(wait.min(delay)),
             (step, _) => step,
-        }
-    }
-
-    fn report_pause(&mut self, now: Instant) {
-        let is_paused = self.shared.gate.state() == GateState::Paused;
-        let event = self.holds.set_paused(is_paused, now);
-        if let Some(event) = event
-            && self.stopping.is_none()
-        {
-            self.shared.reports.defer(event);
         }
     }
 
@@ -448,6 +427,7 @@ impl SourceLoop {
         now: Instant,
     ) -> Option<Duration> {
         self.counters.traffic = source.traffic();
+        self.receive_source_problems(now);
         let (status, again_in) = match polled {
             Ok(()) => (source.status(), None),
             Err(error) if error.is_retryable() => {
@@ -496,32 +476,15 @@ impl SourceLoop {
         // Check at least twice within the `stall_after` duration, so that each call is seen once
         // before it counts as stalled. The call's start time is then known to within one tick.
         let tick = TICK.min(after / 2).max(Duration::from_millis(1));
-        self.stalls.check(&self.shards, (tick, after), now, |event| shared.reports.defer(event));
-        let postponed =
-            self.shards.iter().filter_map(|cell| cell.shard.lock().reports().postponed(now, after));
-        if let Some(event) = self.holds.set_postponed(postponed, now) {
-            shared.reports.defer(event);
-        }
+        self.stalls.check(&self.shards, (tick, after), now);
         if self.stopping.is_none() {
             // In concurrent mode, move the messages that wait behind a hung call to other shards.
             self.shards.relieve_hung(shared, now);
         }
         if let Some(used) = shared.clock.thread_cpu_time() {
-            let has_backlogs = self.queues.have_backlogs();
-            let is_saturated = self.utilization.sample(used, has_backlogs, shared.clock.now());
-            if is_saturated {
-                let is_routing =
-                    self.config.route_by.is_some() && self.config.route_threads.is_none();
-                shared.reports.defer(Event::SourceThreadSaturated { is_routing });
-            }
+            self.utilization.sample(used, self.queues.have_backlogs(), shared.clock.now());
         }
-        self.keys.tick(|event| shared.reports.defer(event));
-        let locked_out = self.queues.iter().filter(|queue| queue.is_locked_out()).count();
-        if let Some(event) =
-            self.lock_wait.update(locked_out, source.advice(Symptom::RefusedLock), now)
-        {
-            shared.reports.defer(event);
-        }
+        self.keys.tick();
         // Report the messages that finished too late to count, after their epoch had ended.
         shared.reports.stale();
         shared.reports.summarise(now);
@@ -531,12 +494,12 @@ impl SourceLoop {
         if is_working {
             queues.repeat_commits(&mut cx);
         }
-        let has_queues = queues.iter().any(|queue| !queue.is_gone());
+        let has_queues = queues.iter().any(|queue| !queue.state.is_gone());
         if let Some(idle) = self.health.check_idle(has_queues, now) {
             self.shared.reports.defer(idle);
         }
         self.check_remainder();
-        self.log_lasting_failures(now);
+        self.report_problems(source, now);
     }
 
     /// Returns the timeout for the next poll, and tells the shards after how many finished messages

@@ -33,7 +33,7 @@ use crate::pipeline::execute::steal::Stealer;
 use crate::pipeline::execute::thread::Sharing;
 use crate::pipeline::execute::worker::Worker;
 use crate::pipeline::flow::admission::Flow;
-use crate::pipeline::shard::{Shard, ShardSettings};
+use crate::pipeline::shard::{KeyCalls, Shard, ShardSettings};
 use crate::pipeline::shared::Shared;
 use crate::pipeline::shared::chunk::{Route, Target};
 use crate::pipeline::shared::mailbox::Mailbox;
@@ -107,7 +107,7 @@ impl Order {
             }
             (Mode::Concurrent, _) => Self::Concurrent,
             (Mode::KeySharded | Mode::QueueLocked, _) => {
-                Self::KeySharded(Keys::new(config, factory.one_lane))
+                Self::KeySharded(Keys::new(config, factory.is_orderly()))
             }
         }
     }
@@ -204,7 +204,8 @@ fn shard_settings(
 ) -> ShardSettings {
     // A limit admits the messages of a single-message listener one by one.
     let is_single = factory.per_message && config.flow.has_limit();
-    let has_async_batches = factory.futures.is_some() && !factory.per_message;
+    let has_async_batches = factory.futures.is_some() && !factory.per_message && !factory.one_lane;
+    let per_key = KeyCalls { restarts_max: config.restart_on_newer };
     ShardSettings {
         index,
         batch_max: if is_single { 1 } else { config.batch_max },
@@ -231,6 +232,9 @@ fn shard_settings(
             && config.mode == Mode::KeySharded
             && config.batch_max > 1
             && config.tenants.is_none(),
+        per_key: factory.is_per_key.then_some(per_key),
+        has_key_calls: factory.is_per_key || config.has_key_calls(),
+        interrupts: config.interrupts(),
         seed: config.seed.wrapping_add(index as u64),
         flow: Arc::clone(flow),
     }
@@ -292,7 +296,7 @@ pub(crate) fn lay_out(
         Mode::Concurrent => {
             // All threads share one channel with the combined capacity. Chunks are small, so that
             // no thread takes more than it handles in its next call.
-            let mailbox = Mailbox::new(config.channel_capacity * config.shards);
+            let mailbox = Mailbox::new(config.channel_capacity.saturating_mul(config.shards));
             layout.chunk_max = if factory.per_message { 1 } else { config.batch_max };
             for index in 0..config.shards {
                 let mut settings = shard_settings(config, index, has_sink, factory, flow);

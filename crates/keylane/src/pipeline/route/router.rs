@@ -22,6 +22,7 @@ use crate::pipeline::shared::chunk::{Chunk, ChunkBuilder, Tag, Target};
 use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::mailbox::Mailbox;
 use crate::pipeline::shared::page::Page;
+use crate::pipeline::shared::turn::Lag;
 
 /// Batches messages per shard, and buffers those that do not fit into the shard's channel.
 pub(crate) struct Router {
@@ -50,6 +51,8 @@ struct Outbox {
     collected: ChunkBuilder,
     /// The chunks that did not fit into the channel, oldest first.
     overflow: VecDeque<Chunk>,
+    /// The smallest lag since the overflow was last empty.
+    overflow_lag: Lag,
 }
 
 /// The destination of an outbox's chunks.
@@ -91,7 +94,13 @@ impl Router {
             to,
             collected: ChunkBuilder::default(),
             overflow: VecDeque::new(),
+            overflow_lag: Lag::Far,
         });
+    }
+
+    /// Returns the chunks that wait for room in a channel.
+    pub(crate) fn unsent(&self) -> impl Iterator<Item = &Chunk> {
+        self.outboxes.iter().flat_map(|outbox| &outbox.overflow)
     }
 
     /// Records the destination of a message and its completion bit in the tracker. The message
@@ -155,6 +164,7 @@ impl Router {
                 self.overflowing += 1;
             }
             self.crowded = true;
+            outbox.overflow_lag = outbox.overflow_lag.min(chunk.least_lag());
             outbox.overflow.push_back(chunk);
             self.overflowing -= usize::from(outbox.send_overflow(self.chunk_max));
         }
@@ -240,9 +250,11 @@ impl Outbox {
                 }
             }
             if self.overflow.is_empty() {
+                self.overflow_lag = Lag::Far;
                 return true;
             }
             if self.to.wait_for_room() {
+                self.to.announce_overflow(self.overflow_lag);
                 return false;
             }
         }
@@ -268,9 +280,13 @@ impl Recipient {
     fn send(&self, chunk: Chunk) -> bool {
         match self {
             Self::Mailbox(mailbox, reader) => {
+                let lag = chunk.least_lag();
                 let is_crowded = mailbox.send(chunk);
                 match reader {
-                    Reader::Owner(cell) => cell.unpark(),
+                    Reader::Owner(cell) => {
+                        mailbox.least_lag.lower(lag);
+                        cell.unpark();
+                    }
                     Reader::Any(idle) => idle.wake_one(),
                 }
                 is_crowded
@@ -280,6 +296,15 @@ impl Recipient {
                 cell.notify();
                 false
             }
+        }
+    }
+
+    /// Makes the reader empty its channel if messages with this lag would overtake those in it.
+    fn announce_overflow(&self, lag: Lag) {
+        let Self::Mailbox(mailbox, Reader::Owner(cell)) = self else { return };
+        let is_lowered = mailbox.least_lag.lower(lag);
+        if is_lowered {
+            cell.unpark();
         }
     }
 

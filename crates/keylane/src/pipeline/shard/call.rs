@@ -13,8 +13,9 @@ use super::keys::LaneRef;
 use super::progress::Progress;
 use super::settle::split::Batching;
 use crate::pipeline::flow::admission::Flow;
-use crate::pipeline::flow::cancel::{Abort, CancelReason};
+use crate::pipeline::flow::cancel::{Abort, CancelReason, CancelSignal, Interruption};
 use crate::pipeline::in_memory;
+use crate::pipeline::shared::Shared;
 use crate::pipeline::shared::chunk::{Entry, LaneId, LaneName, Run, Tag};
 use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::gate::Gate;
@@ -51,6 +52,10 @@ pub(crate) struct Call {
     pub(super) cut_from: Option<Instant>,
     /// Aborts the call's future, if it has one.
     pub(crate) abort: Abort,
+    /// `Some` if a newer message of the call's key may interrupt the call.
+    pub(crate) interruption: Option<Arc<Interruption>>,
+    /// How many calls of these messages were interrupted in a row.
+    pub(super) restarts: u8,
     /// When the call times out. Flow control clears this when it admits the next call.
     pub(super) deadline: OnceLock<Instant>,
     /// When the rate limit tokens of the call's keys expire. Starting a message after that could
@@ -80,6 +85,8 @@ impl Call {
         (*self.delivered.get_mut(), self.cut_from) = (0, None);
         self.batching = Batching::Normal;
         self.abort.reset();
+        self.interruption = None;
+        self.restarts = 0;
     }
 
     /// Appends one entry of `run`.
@@ -125,6 +132,7 @@ impl Call {
             Some(last) if Arc::ptr_eq(&last.page, &held.page) => last.len += 1,
             _ => self.runs.push(Run { epoch: held.epoch, page: held.page, len: 1 }),
         }
+        self.restarts = self.restarts.max(held.restarts);
         self.messages.push(held.message);
         self.tags.push(held.tag);
     }
@@ -160,7 +168,18 @@ impl Call {
 
     /// Returns the reason of the first cancelled message, if there is one.
     pub(crate) fn cancel_reason(&self, gate: &Gate) -> Option<CancelReason> {
-        self.runs.iter().find_map(|run| CancelReason::of(gate, &run.epoch))
+        let of_queue = self.runs.iter().find_map(|run| CancelReason::of(gate, &run.epoch));
+        of_queue.or_else(|| self.interruption.as_ref()?.reason())
+    }
+
+    pub(crate) fn is_interrupted(&self) -> bool {
+        self.interruption.as_ref().is_some_and(|interruption| interruption.reason().is_some())
+    }
+
+    /// Returns the cancellation signal of the message at `index`.
+    pub(crate) fn cancel_signal(&self, shared: &Arc<Shared>, index: usize) -> CancelSignal {
+        let signal = CancelSignal::new(shared, &self.run(index).epoch);
+        signal.with_interruption(self.interruption.as_ref())
     }
 
     /// [Reports](CancelReason::report) the reason for which the message at `index` is cancelled.
@@ -195,9 +214,9 @@ impl Call {
     /// Returns whether the call may start its next message. The result is false if flow control has
     /// to admit each message, the rate limit tokens have expired, or less than the full timeout is
     /// left.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn may_continue(&self, flow: &Flow, clock: Clock) -> bool {
-        let timed = self.deadline().zip(flow.call_timeout);
+        let timed = self.deadline().and_then(|at| Some((at, flow.timeout_of(&self.messages[0])?)));
         let is_in_time = |now| {
             timed.is_none_or(|(deadline, timeout)| now + timeout <= deadline)
                 && self.tokens_until.is_none_or(|until| now <= until)

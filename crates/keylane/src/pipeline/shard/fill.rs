@@ -13,6 +13,7 @@ use crate::pipeline::shared::chunk::{Chunk, Entry, Run};
 use crate::pipeline::shared::effects::Effects;
 use crate::pipeline::shared::failure::Input;
 use crate::pipeline::shared::tenant::TenantId;
+use crate::pipeline::shared::turn::{FAIR_ROUND, Lag};
 
 pub(super) mod admit;
 pub(super) mod arrival_order;
@@ -22,11 +23,8 @@ pub(super) mod cut;
 pub(super) mod handover;
 pub(super) mod newest;
 pub(super) mod next_call;
-
-/// While messages are sorted into lanes to form batches of one key, every n-th call goes to a
-/// retry. This constant is n. The retry would otherwise wait behind all those lanes. Each retry is
-/// followed by a call for a pending message, so the lanes still get half of the calls.
-const RETRY_ROUND: u64 = 4;
+mod per_key;
+mod turns;
 
 /// A call that is being filled.
 pub(super) struct Fill<'a> {
@@ -42,6 +40,8 @@ pub(super) struct Fill<'a> {
     /// The call is [direct](self::arrival_order), and each message has to be checked for whether
     /// it must wait for its tenant's turn instead.
     pub(super) checks_tenants: bool,
+    /// Ready lanes and pending messages with a larger lag stay out of the call.
+    pub(super) lag_max: Lag,
 }
 
 impl Fill<'_> {
@@ -73,9 +73,22 @@ impl Shard {
         if self.scheduler.gathers() && fill.call.is_empty() && !self.lanes.has_ready() {
             self.sort_pending(usize::MAX, fill.now);
         }
-        if self.scheduler.gathers() && calls.is_multiple_of(RETRY_ROUND) {
+        if self.scheduler.gathers() && calls.is_multiple_of(FAIR_ROUND) {
+            // The retry would otherwise wait behind all the lanes that are forming batches. A call
+            // for a pending message follows it, so those lanes still get half of the calls.
             self.lanes.promote_retry();
         }
+        let order = FillOrder { pending_first, oldest_first };
+        if let Some(lead) = self.leading_lag() {
+            return self.fill_in_turns(lead, order, fill);
+        }
+        self.scheduler.overtakes.record(false);
+        self.fill_in_order(order, fill);
+    }
+
+    #[inline]
+    fn fill_in_order(&mut self, order: FillOrder, fill: &mut Fill<'_>) {
+        let FillOrder { pending_first, oldest_first } = order;
         if pending_first {
             self.fill_from_pending(fill);
             if fill.room() == 0 {
@@ -118,11 +131,13 @@ impl Shard {
         // If the oldest ready lane has a retry or part of a failed batch, take it first: it could
         // not share the previous call with ordinary messages.
         let oldest_first = oldest_first
-            || (!self.settings.per_message && self.lanes.next_batching() != Batching::Normal);
+            || (!self.settings.per_message
+                && (self.lanes.next_batching() != Batching::Normal || self.lanes.has_urgent()));
         let mut passed = Vec::new();
         let mut complete = false;
         while !complete
             && passed.len() < self.settings.batch_max
+            && self.lanes.has_ready_within(fill.lag_max)
             && let Some(at) = self.lanes.pop_ready(oldest_first || !fill.accepts(Batching::Normal))
         {
             if !self.settings.per_message && !fill.accepts(self.lanes.batching(at)) {
@@ -146,7 +161,7 @@ impl Shard {
             if !held.epoch.admits(now) {
                 continue;
             }
-            if !fill.accepts(held.batching) {
+            if !fill.accepts(held.batching) || (began && self.is_other_key(&held, fill.call)) {
                 self.lanes.unpark(at, held);
                 break;
             }
@@ -184,8 +199,19 @@ impl Shard {
         began && self.settings.one_lane
     }
 
+    /// Returns whether a call per key must end before this message. A lane can merge several keys, and
+    /// messages without a key need not concern the same entity.
+    fn is_other_key(&self, held: &Held, call: &Call) -> bool {
+        self.settings.has_key_calls
+            && self.settings.key_calls(&held.message).is_some()
+            && !per_key::is_same_key(call.routing_key(0), held.tag.routing_key(&held.message))
+    }
+
     pub(super) fn fill_from_pending(&mut self, fill: &mut Fill<'_>) {
-        while fill.room() > 0 && fill.accepts(Batching::Normal) {
+        while fill.room() > 0
+            && fill.accepts(Batching::Normal)
+            && self.intake.has_pending_within(fill.lag_max)
+        {
             let Some(mut chunk) = self.intake.pop_chunk() else { return };
             let waited = fill.now.saturating_duration_since(chunk.pulled_at);
             let room = fill.room();

@@ -19,6 +19,8 @@ pub(crate) struct Held {
     pub(crate) epoch: Arc<Epoch>,
     pub(crate) page: Arc<Page>,
     pub(super) batching: Batching,
+    /// How many calls of this message were interrupted in a row by newer messages of its key.
+    pub(super) restarts: u8,
     /// When the message was pulled. `None` once it has been in a call.
     pub(super) pulled_at: Option<Instant>,
     memory: Memory,
@@ -45,8 +47,16 @@ impl Held {
     /// it keeps waiting.
     pub(super) fn shared(Entry { message, tag }: Entry, run: &Run) -> Self {
         let (epoch, page) = (Arc::clone(&run.epoch), Arc::clone(&run.page));
-        let batching = Batching::Normal;
-        Self { message, tag, epoch, page, batching, pulled_at: None, memory: Memory::Shared }
+        Self {
+            message,
+            tag,
+            epoch,
+            page,
+            batching: Batching::Normal,
+            restarts: 0,
+            pulled_at: None,
+            memory: Memory::Shared,
+        }
     }
 
     /// Wraps a message that was already copied out of its fetch buffer.
@@ -61,6 +71,11 @@ impl Held {
 
     pub(super) fn lane_name(&self) -> LaneName<&[u8]> {
         self.tag.lane_name(&self.message, &self.epoch)
+    }
+
+    /// Returns whether the message's call was split or interrupted, so that its lane goes first.
+    pub(super) fn resumes_call(&self) -> bool {
+        self.batching.is_part() || self.restarts > 0
     }
 
     pub(super) fn is_detached(&self) -> bool {

@@ -42,6 +42,10 @@ impl Hooks {
         self.running.map(|hook| hook.queue)
     }
 
+    pub(crate) fn has_seen(&self, epoch: u64) -> bool {
+        self.seen.contains(&epoch)
+    }
+
     pub(crate) fn has_due(&self) -> bool {
         !self.due.is_empty()
     }

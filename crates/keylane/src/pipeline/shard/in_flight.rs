@@ -4,10 +4,11 @@
 //! holds its key from the start. A call holds its keys only once a second call could start, so a
 //! shard that runs one call at a time never hashes a key.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use ahash::HashMap;
 use keylane_source::{Message, SourceError};
 use slab::Slab;
 use smallvec::SmallVec;
@@ -278,6 +279,10 @@ impl InFlight {
             Some((outside.held, letter, result?))
         };
         (first..).zip(results).filter_map(close).collect()
+    }
+
+    pub(super) fn call_at(&self, place: usize) -> Option<&Call> {
+        self.running.get(place).map(|running| &*running.call)
     }
 
     pub(super) fn calls_started(&self) -> u64 {

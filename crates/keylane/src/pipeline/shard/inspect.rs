@@ -20,6 +20,7 @@ use crate::report::{HoldingState, ShownKey};
 pub(super) mod census;
 pub(super) mod control;
 mod failing;
+mod first;
 pub(super) mod level;
 pub(super) mod matches;
 pub(super) mod parked;
@@ -67,7 +68,8 @@ impl Shard {
         let is_of_epoch =
             |kept: &&Vec<Held>| kept.first().is_some_and(|held| held.epoch.number == epoch);
         let kept = self.lanes.iter().map(|lane| &lane.kept).filter(is_of_epoch);
-        self.settings.one_lane.then(|| kept.map(Vec::len).sum())
+        (self.settings.one_lane && self.settings.per_key.is_none())
+            .then(|| kept.map(Vec::len).sum())
     }
 
     /// Returns whether messages of another queue wait for a commit that their listener can still

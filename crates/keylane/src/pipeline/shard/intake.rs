@@ -1,4 +1,7 @@
 //! A shard's pending and returned messages, which are not yet in a lane or a call.
+//!
+//! Invariant: *the pending messages of one epoch are in order of offset.* Chunks of different epochs
+//! are in order of their [lag](Lag), as it was when they arrived.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -7,6 +10,7 @@ use keylane_source::Message;
 
 use super::held::Held;
 use crate::pipeline::shared::chunk::{Chunk, Tag};
+use crate::pipeline::shared::turn::{Lag, Turn};
 
 /// The shortest and the longest time between two sweeps that copy waiting messages of an async
 /// listener out of their fetch buffers.
@@ -19,35 +23,80 @@ pub(super) struct Intake {
     pending: VecDeque<Chunk>,
     pending_messages: usize,
     returned: VecDeque<Held>,
-    /// When the most recently popped chunk was pulled.
-    last_popped_pulled_at: Option<Instant>,
+    /// The turn of the most recently offered chunk. The chunks in the channel are newer.
+    last_offered: Option<Turn>,
     /// The time of the last sweep by [`age`](Self::age), and the turnover at that time. The
     /// turnover counts the finished bytes, in quarters of the byte budget.
     aged: Option<(Instant, u64)>,
 }
 
 impl Intake {
-    pub(super) fn offer(&mut self, chunk: Chunk) {
+    pub(super) fn offer(&mut self, mut chunk: Chunk) {
         self.pending_messages += chunk.len();
-        self.pending.push_back(chunk);
+        while let Some(front) = chunk.split_at_other_lag() {
+            self.insert(front);
+        }
+        self.insert(chunk);
+    }
+
+    fn insert(&mut self, chunk: Chunk) {
+        let lag = chunk.lag();
+        self.last_offered = Some(Turn { lag, since: chunk.pulled_at });
+        let may_pass = |older: &&Chunk| older.lag() > lag && !older.shares_epoch(&chunk);
+        match self.pending.iter().rev().take_while(may_pass).count() {
+            0 => self.pending.push_back(chunk),
+            passed => self.pending.insert(self.pending.len() - passed, chunk),
+        }
+    }
+
+    /// Moves the first `messages` with a larger lag than `lead` to the front. Returns whether there
+    /// were any that could move.
+    pub(super) fn advance_passed(&mut self, lead: Lag, messages: usize) -> bool {
+        let Some(index) = self.pending.iter().position(|chunk| chunk.lag() > lead) else {
+            return false;
+        };
+        if self.pending.range(..index).any(|older| older.shares_epoch(&self.pending[index])) {
+            return false;
+        }
+        let front = match self.pending[index].len() > messages {
+            true => self.pending[index].split_front(messages),
+            false => self.pending.remove(index).expect("it was found"),
+        };
+        self.pending.push_front(front);
+        true
+    }
+
+    /// Returns the lag of the first pending chunk, and the larger lag of the first and the last.
+    #[inline]
+    pub(super) fn end_lags(&self) -> Option<(Lag, Lag)> {
+        let first = self.pending.front()?.lag();
+        Some((first, first.max(self.pending.back()?.lag())))
+    }
+
+    /// Returns whether a chunk is pending, and the first one has at most this lag.
+    #[inline]
+    pub(super) fn has_pending_within(&self, lag_max: Lag) -> bool {
+        self.pending.front().is_some_and(|chunk| lag_max == Lag::Far || chunk.lag() <= lag_max)
+    }
+
+    pub(super) fn first_turn(&self) -> Option<Turn> {
+        self.pending.front().map(|chunk| Turn { lag: chunk.lag(), since: chunk.pulled_at })
+    }
+
+    /// Estimates the turn of the channel's first message, if `in_channel` is not zero.
+    pub(super) fn channel_turn(&self, in_channel: usize) -> Option<Turn> {
+        if in_channel > 0 { self.last_offered } else { None }
     }
 
     pub(super) fn pop_chunk(&mut self) -> Option<Chunk> {
         debug_assert!(self.returned.is_empty(), "returned messages are older");
         let chunk = self.pending.pop_front()?;
         self.pending_messages -= chunk.len();
-        self.last_popped_pulled_at = Some(chunk.pulled_at);
         Some(chunk)
     }
 
     pub(super) fn oldest_pending(&self) -> Option<&Tag> {
         Some(&self.pending.front()?.first()?.tag)
-    }
-
-    /// Returns a lower bound for the pull time of the messages that are pending or in the channel.
-    pub(super) fn waiting_since(&self, in_channel: usize) -> Option<Instant> {
-        let first = self.pending.front().map(|chunk| chunk.pulled_at);
-        first.or(self.last_popped_pulled_at.filter(|_| in_channel > 0))
     }
 
     /// Puts the rest of the most recently popped chunk back at the front.
@@ -75,6 +124,10 @@ impl Intake {
         let pending = self.pending.iter().flat_map(Chunk::entries);
         let returned = self.returned.iter().map(|held| (&held.message, &held.tag));
         returned.chain(pending.map(|entry| (&entry.message, &entry.tag)))
+    }
+
+    pub(super) fn pending(&self) -> impl Iterator<Item = &Chunk> {
+        self.pending.iter()
     }
 
     pub(super) fn pending_messages(&self) -> usize {
@@ -109,7 +162,7 @@ impl Intake {
         });
         if is_due {
             self.aged = Some((now, turnover));
-            let old = self.pending.iter_mut().take_while(|it| it.pulled_at + DETACH_AFTER <= now);
+            let old = self.pending.iter_mut().filter(|chunk| chunk.pulled_at + DETACH_AFTER <= now);
             old.for_each(Chunk::detach);
         }
         is_due

@@ -36,6 +36,8 @@ pub(super) struct Key {
     pub(super) lanes: SmallVec<LaneRef, 1>,
     /// The lanes that wait for the key to be freed.
     pub(super) waiting: SmallVec<LaneRef, 1>,
+    /// The epoch of the lane that was last taken from the ready queue.
+    pub(super) served_epoch: u64,
 }
 
 impl Key {
@@ -88,9 +90,14 @@ impl KeyTable {
     pub(super) fn find_or_insert(&mut self, name: LaneName<&[u8]>, tag: &Tag) -> KeyRef {
         let hash = self.hash(name, tag);
         self.find_hashed(name, hash).unwrap_or_else(|| {
-            let (name, lanes, waiting) =
-                (name.map(SmallVec::from), SmallVec::new(), SmallVec::new());
-            let key = KeyRef(self.keys.insert(Key { name, hash, is_held: false, lanes, waiting }));
+            let key = KeyRef(self.keys.insert(Key {
+                name: name.map(SmallVec::from),
+                hash,
+                is_held: false,
+                lanes: SmallVec::new(),
+                waiting: SmallVec::new(),
+                served_epoch: 0,
+            }));
             self.index.insert_unique(hash, key, |key| self.keys[key.0].hash);
             key
         })

@@ -25,12 +25,14 @@ use crate::pipeline::shared::tenant::Tenancy;
 
 mod crashes;
 mod flow;
+mod interruptions;
 mod newest;
 mod purge;
 mod ready;
 mod rules;
 mod split;
 mod state;
+mod turns;
 
 pub(super) use flow::Probe;
 pub(super) use purge::Purged;
@@ -62,6 +64,8 @@ pub(super) struct Lane {
     pub(super) tenancy: Tenancy,
     pub(super) spelling: Spelling,
     pub(super) state: LaneState,
+    /// The place among the running calls of the lane's last call that could be interrupted.
+    interruptible: Option<usize>,
 }
 
 impl Lane {
@@ -120,8 +124,8 @@ impl Lane {
 pub(super) struct Lanes {
     keys: KeyTable,
     lanes: Slab<Lane>,
-    /// Lanes in [`LaneState::Ready`], oldest first. Lanes that retry part of a failed batch go
-    /// first. A lane with far more messages than the others stays last.
+    /// Lanes in [`LaneState::Ready`], by their queues' lag and then oldest first. Lanes that resume
+    /// a split or interrupted call go first. A lane with far more messages than others stays last.
     ready: VecDeque<LaneRef>,
     /// The lanes that wait for a timer, by deadline. A sequence number breaks ties.
     timers: BTreeMap<(Instant, u64), LaneRef>,
@@ -184,6 +188,7 @@ impl Lanes {
                 tenancy: Tenancy::None,
                 spelling: Spelling::Unrecorded,
                 state: LaneState::Running,
+                interruptible: None,
             });
             self.keys[key].lanes.insert(index, LaneRef { epoch, slot });
             index
@@ -325,20 +330,14 @@ impl Lanes {
             return lane.enter(LaneState::Blocked(Wait::Paused));
         }
         lane.enter(LaneState::Ready);
-        if lane.first().is_some_and(|first| first.batching.is_part()) {
+        if lane.first().is_some_and(Held::resumes_call) {
             return self.ready.push_front(at);
         }
-        let much_longer = BUSY.max(2 * lane.rest.len());
-        // A lane with far more messages stays at the back of the queue, because `pop_ready` prefers
-        // a long lane in that position.
-        if self.ready.back().is_some_and(|&last| self.length(last) >= much_longer) {
-            self.ready.insert(self.ready.len() - 1, at);
-        } else {
-            self.ready.push_back(at);
-        }
+        let length = lane.rest.len();
+        self.enqueue(at, length);
     }
 
-    fn length(&self, at: LaneRef) -> usize {
+    pub(super) fn length(&self, at: LaneRef) -> usize {
         self.get(at).map_or(0, |lane| lane.rest.len())
     }
 

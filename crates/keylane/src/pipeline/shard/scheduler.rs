@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use super::lane::Lanes;
 use super::pace::Pace;
 use super::{Call, ShardSettings, Verdicts};
+use crate::pipeline::shared::turn::Overtakes;
 
 /// Out of every round of this many calls, one call is reserved for pending messages, and one for
 /// the oldest ready lane. The remaining calls prefer long lanes, because the key with the most
@@ -27,6 +28,9 @@ const BURST_INTAKE: usize = 1_024;
 #[derive(Debug)]
 pub(super) struct Scheduler {
     pace: Pace,
+    /// How long the last call took, also if it was a future that waited.
+    last_call: Duration,
+    pub(super) overtakes: Overtakes,
     /// When the current partial batch began to wait for more messages.
     lingering_since: Option<Instant>,
     /// Pending messages go before lanes in the next call.
@@ -49,6 +53,7 @@ pub(super) struct Scheduler {
 }
 
 /// The order in which the next call takes pending messages and ready lanes.
+#[derive(Clone, Copy)]
 pub(super) struct FillOrder {
     pub(super) pending_first: bool,
     pub(super) oldest_first: bool,
@@ -59,6 +64,8 @@ impl Scheduler {
         let burst_from = if always_sorts { 0 } else { STREAK };
         Self {
             pace,
+            last_call: Duration::MAX,
+            overtakes: Overtakes::default(),
             lingering_since: None,
             pending_first: false,
             busy_calls: 0,
@@ -74,8 +81,13 @@ impl Scheduler {
         &self.pace
     }
 
+    /// Returns how long the last call took, or `Duration::MAX` before the first call has ended.
+    pub(super) fn last_call(&self) -> Duration {
+        self.last_call
+    }
+
     /// Returns whether a burst of one key has arrived, so that all messages pass through lanes.
-    /// With `newest_per_key`, messages always pass through lanes.
+    /// With `newest_per_key` or calls per key, messages always pass through lanes.
     pub(super) fn has_burst(&self) -> bool {
         self.streak.1 >= self.burst_from
     }
@@ -173,6 +185,7 @@ impl Scheduler {
         settings: &ShardSettings,
     ) {
         let ShardSettings { per_message, has_futures, parks, is_stealable, .. } = *settings;
+        self.last_call = took;
         let is_interrupted = per_message && (verdicts.has_waited || !verdicts.all_done());
         if !(is_interrupted && has_futures) {
             self.pace.note(call.len(), took);

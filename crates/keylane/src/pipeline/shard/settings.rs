@@ -7,7 +7,7 @@ use keylane_source::{Message, Offset, QueueId};
 
 use super::Call;
 use super::held::Held;
-use crate::config::{FailurePolicy, Refused};
+use crate::config::{Calls, FailurePolicy, Refused};
 use crate::pipeline::flow::admission::Flow;
 use crate::pipeline::shared::chunk::{Chunk, Entry, LaneName, Run, Tag};
 use crate::pipeline::shared::epoch::Epoch;
@@ -47,11 +47,42 @@ pub(crate) struct ShardSettings {
     pub(crate) one_lane: bool,
     /// A call for one lane may collect messages of its key that did not arrive consecutively.
     pub(crate) gathers_keys: bool,
+    /// Set if the listener takes calls per key.
+    pub(crate) per_key: Option<KeyCalls>,
+    /// The listener or an independent topic takes calls per key.
+    pub(crate) has_key_calls: bool,
+    /// Newer messages may interrupt some of those calls.
+    pub(crate) interrupts: bool,
     pub(crate) seed: u64,
     pub(crate) flow: Arc<Flow>,
 }
 
+/// The options of calls that take all waiting messages of one key.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct KeyCalls {
+    pub(crate) restarts_max: u8,
+}
+
 impl ShardSettings {
+    /// Returns `None` unless the message's listener takes calls per key.
+    pub(super) fn key_calls(&self, message: &Message) -> Option<KeyCalls> {
+        self.key_calls_of(message.topic().as_bytes())
+    }
+
+    /// Like [`key_calls`](Self::key_calls), for a tenant, which may be an independent topic.
+    pub(super) fn key_calls_of(&self, tenant: &[u8]) -> Option<KeyCalls> {
+        self.per_key.or_else(|| match self.flow.independent.get(tenant)?.calls {
+            Calls::PerKey { restarts_max } => Some(KeyCalls { restarts_max }),
+            Calls::Each | Calls::Batches => None,
+        })
+    }
+
+    /// Returns the failure policy of the message's independent topic, or else the consumer's.
+    pub(super) fn failure_of(&self, message: &Message) -> &FailurePolicy {
+        let topic = self.flow.independent.of(message);
+        topic.and_then(|topic| topic.failure.as_ref()).unwrap_or(&self.failure)
+    }
+
     /// Returns whether a message of this lane may join the call, if calls are limited to one lane.
     pub(super) fn joins(&self, call: &Call, name: LaneName<&[u8]>, epoch: &Epoch) -> bool {
         !self.one_lane || call.is_empty() || call.shares_lane(0, name, epoch)
@@ -79,7 +110,7 @@ impl ShardSettings {
             return false;
         }
         let attempts = message.broker_redeliveries().saturating_add(tag.failed_attempts());
-        let limit = self.failure.limit();
+        let limit = self.failure_of(message).limit();
         limit.is_some_and(|limit| attempts >= limit.get()) || tag.failure().is_exhausted()
     }
 

@@ -201,7 +201,10 @@ impl Shard {
     ) -> Option<Held> {
         let phase = held.epoch.phase();
         match verdict {
-            Verdict::Returned => return Some(held),
+            Verdict::Returned => {
+                held.restarts = call.restarts + u8::from(call.is_interrupted());
+                return Some(held);
+            }
             Verdict::Split => {
                 held.batching = call.batching;
                 return Some(held);

@@ -9,6 +9,8 @@ use super::held::Held;
 
 /// The upper bound of the latency histograms: one hour, in microseconds.
 const LATENCY_MAX_US: u64 = 3_600_000_000;
+/// The significant digits of the latency histograms.
+const DIGITS: u8 = 2;
 
 /// The statistics of one shard since the consumer started.
 #[derive(Debug, Clone)]
@@ -34,7 +36,8 @@ pub(crate) struct ShardStats {
 
 impl Default for ShardStats {
     fn default() -> Self {
-        let histogram = latencies();
+        // A shard's histograms grow to its longest duration, which is usually far below the bound.
+        let histogram = Histogram::new(DIGITS).expect("a constant precision");
         Self {
             delivered: 0,
             succeeded: 0,
@@ -54,6 +57,11 @@ impl Default for ShardStats {
 }
 
 impl ShardStats {
+    /// Creates an empty total. Its histograms have fixed bounds, so that two totals can be compared.
+    pub(crate) fn total() -> Self {
+        Self { hand_off_us: latencies(), call_us: latencies(), ..Self::default() }
+    }
+
     /// Adds another shard's statistics to these.
     pub(crate) fn add(&mut self, other: &Self) {
         self.delivered += other.delivered;
@@ -67,19 +75,19 @@ impl ShardStats {
         self.postponed += other.postponed;
         self.throttled += other.throttled;
         self.busy += other.busy;
-        // These cannot fail, because all histograms have the same bounds.
+        // These cannot fail, because no histogram has a value above the bound.
         let _ = self.hand_off_us.add(&other.hand_off_us);
         let _ = self.call_us.add(&other.call_us);
     }
 
     pub(super) fn ended(&mut self, took: Duration) {
         self.busy += took;
-        self.call_us.saturating_record(micros(took));
+        record(&mut self.call_us, took, 1);
     }
 
     pub(super) fn handed_off(&mut self, took: Duration, messages: usize) {
         if messages > 0 {
-            self.hand_off_us.saturating_record_n(micros(took), messages as u64);
+            record(&mut self.hand_off_us, took, messages as u64);
         }
     }
 
@@ -95,11 +103,33 @@ impl ShardStats {
     }
 }
 
+fn record(histogram: &mut Histogram<u64>, took: Duration, count: u64) {
+    histogram.record_n(micros(took).min(LATENCY_MAX_US), count).expect("the histogram grows");
+}
+
 /// Creates a histogram for durations from one microsecond to one hour, accurate to one percent.
 pub(crate) fn latencies() -> Histogram<u64> {
-    Histogram::new_with_bounds(1, LATENCY_MAX_US, 2).expect("constant bounds")
+    Histogram::new_with_bounds(1, LATENCY_MAX_US, DIGITS).expect("constant bounds")
 }
 
 pub(crate) fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX).max(1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_shards_histograms_grow_only_as_needed_and_add_up() {
+        let (mut quick, mut slow) = (ShardStats::default(), ShardStats::default());
+        quick.ended(Duration::from_millis(1));
+        slow.ended(Duration::from_secs(2 * 3_600));
+        assert!(quick.call_us.distinct_values() <= 512, "{}", quick.call_us.distinct_values());
+        let mut total = ShardStats::total();
+        total.add(&quick);
+        assert_eq!(total.call_us.count_at(LATENCY_MAX_US), 0);
+        total.add(&slow);
+        assert_eq!([1_000, LATENCY_MAX_US].map(|us| total.call_us.count_at(us)), [1, 1]);
+    }
 }

@@ -16,7 +16,6 @@ use slab::Slab;
 use super::fill::arrival_order::ArrivalOrder;
 use super::held::Held;
 use super::keys::LaneRef;
-use super::settle::split::Batching;
 use crate::control::TenantState;
 use crate::pipeline::flow::tenants::{Grant, Time};
 use crate::pipeline::shared::chunk::LaneName;
@@ -178,10 +177,10 @@ impl TenantQueues {
         }
     }
 
-    pub(super) fn add_ready(&mut self, lane: LaneRef, batching: Batching, tenant: &Tenant) {
+    pub(super) fn add_ready(&mut self, lane: LaneRef, goes_first: bool, tenant: &Tenant) {
         let slot = self.slot(tenant);
         let ready = &mut self.queues[slot].ready;
-        if batching.is_part() {
+        if goes_first {
             ready.push_front(lane)
         } else {
             ready.push_back(lane)
@@ -284,8 +283,38 @@ impl TenantQueues {
     }
 
     fn pop(&mut self, slot: Slot, index: usize) -> Held {
+        self.remove(slot, index, 0)
+    }
+
+    /// Takes up to `most` further messages of the lane of `first` out of the tenant's backlog, in
+    /// order. Passes at most `passed_max` messages of other lanes.
+    pub(super) fn take_lane(
+        &mut self,
+        slot: Slot,
+        first: &Held,
+        most: usize,
+        passed_max: usize,
+    ) -> Vec<Held> {
+        let (name, epoch) = (first.lane_name(), first.epoch.number);
+        let mut taken = Vec::new();
+        let mut passed = 0;
+        while taken.len() < most && self.has_key(name, epoch) {
+            let backlogs = &self.queues[slot].backlogs;
+            let Ok(index) = backlogs.binary_search_by_key(&epoch, |backlog| backlog.epoch) else {
+                break;
+            };
+            let mut later = backlogs[index].waiting().iter().take(passed_max).skip(passed);
+            let Some(distance) = later.position(|held| held.lane_name() == name) else { break };
+            drop(later);
+            passed += distance;
+            taken.push(self.remove(slot, index, passed));
+        }
+        taken
+    }
+
+    fn remove(&mut self, slot: Slot, index: usize, position: usize) -> Held {
         let queue = &mut self.queues[slot];
-        let held = queue.backlogs[index].pop(queue.tenant.id());
+        let held = queue.backlogs[index].remove(position, queue.tenant.id());
         if queue.backlogs[index].is_empty() {
             let buffer = queue.backlogs.remove(index).into_small_buffer();
             self.spare_buffers.extend(buffer.filter(|_| self.spare_buffers.len() < SPARE_MAX));

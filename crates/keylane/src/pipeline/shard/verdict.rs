@@ -4,9 +4,10 @@
 //! gets the messages of one lane per call, and can suspend them. With auto-commit off, it also
 //! commits them or rolls them back itself.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use ahash::HashSet;
 
 use super::call::Call;
 use super::resolution::{Reply, Resolution};
@@ -216,6 +217,12 @@ impl Verdicts {
         for (index, verdict) in self.all.iter_mut().enumerate() {
             if !per_message || CancelReason::of(gate, &call.run(index).epoch).is_some() {
                 verdict.cancel();
+            }
+            // An interruption is routine, so the error with which its call ends raises no event.
+            if call.is_interrupted()
+                && matches!(verdict, Verdict::Final(Resolution::Cancelled { panicked: false, .. }))
+            {
+                *verdict = Verdict::Returned;
             }
         }
     }

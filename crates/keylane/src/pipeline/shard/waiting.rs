@@ -49,7 +49,7 @@ impl Size {
         };
         let name = held.tag.tenant().map(|tenant| tenant.name().len());
         if matches!(held.tag.route(), Route::Custom | Route::Merged) || name.is_some() {
-            let lane = held.tag.merged_lane().map_or(0, <[u8]>::len);
+            let lane = held.tag.allocated_lane().map_or(0, <[u8]>::len);
             overhead += PART_OVERHEAD + name.unwrap_or(0) + lane;
         }
         Self { messages: 1, bytes: held.message.size(), overhead }
@@ -189,6 +189,14 @@ impl Waiting {
 
     pub(super) fn pop_front(&mut self) -> Option<Held> {
         self.front.pop_front()
+    }
+
+    /// Takes the message at this position among those that [`iter`](Self::iter) returns.
+    pub(super) fn remove(&mut self, position: usize) -> Option<Held> {
+        if position == 0 {
+            return self.pop_front();
+        }
+        self.front.messages.remove(position).inspect(|held| self.front.size -= Size::of(held))
     }
 
     pub(super) fn back(&self) -> Option<&Held> {

@@ -9,6 +9,7 @@ use smallvec::SmallVec;
 
 use super::epoch::Epoch;
 use super::page::Page;
+use super::turn::Lag;
 
 mod tag;
 
@@ -105,12 +106,45 @@ impl Chunk {
         self.runs.push(run);
     }
 
+    /// Returns the lag of the first entry's queue.
+    #[inline]
+    pub(crate) fn lag(&self) -> Lag {
+        self.runs.last().map_or(Lag::Far, |run| run.epoch.lag.get())
+    }
+
+    /// Returns the smallest lag among the entries' queues.
+    pub(crate) fn least_lag(&self) -> Lag {
+        self.runs.iter().map(|run| run.epoch.lag.get()).min().unwrap_or(Lag::Far)
+    }
+
+    /// Splits off the entries before the first one whose queue has another lag, if there is one.
+    #[inline]
+    pub(crate) fn split_at_other_lag(&mut self) -> Option<Self> {
+        let (first, later) = self.runs.split_last()?;
+        let is_alike = |run: &&Run| run.epoch.lag.get() == first.epoch.lag.get();
+        let alike: usize = later.iter().rev().take_while(is_alike).map(|run| run.len).sum();
+        let messages = first.len + alike;
+        (messages < self.len()).then(|| self.split_front(messages))
+    }
+
+    /// Returns whether both chunks have messages of one epoch, so that their order must be kept.
+    pub(crate) fn shares_epoch(&self, other: &Self) -> bool {
+        let is_in_other =
+            |run: &Run| other.runs.iter().any(|of| Arc::ptr_eq(&of.epoch, &run.epoch));
+        self.runs.iter().any(is_in_other)
+    }
+
     pub(crate) fn first(&self) -> Option<&Entry> {
         self.entries.as_slice().first()
     }
 
     pub(crate) fn entries(&self) -> &[Entry] {
         self.entries.as_slice()
+    }
+
+    /// Returns the epoch of each entry.
+    pub(crate) fn epochs(&self) -> impl Iterator<Item = &Epoch> {
+        self.runs.iter().rev().flat_map(|run| std::iter::repeat_n(&*run.epoch, run.len))
     }
 
     /// Removes and returns the next `count` entries.

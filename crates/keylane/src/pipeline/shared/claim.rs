@@ -10,6 +10,10 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 
 use super::topic::Topic;
 
+/// A topic's waiting messages get one call without a token for this many successes. With the turns
+/// of their queues, such *rechecks* stay below 5 % of the topic's calls.
+const SUCCESSES_PER_RECHECK: u64 = 25;
+
 /// The waiting messages of a topic or of the consumer.
 #[derive(Debug, Default)]
 pub(crate) struct Waiters {
@@ -17,6 +21,8 @@ pub(crate) struct Waiters {
     reserved: AtomicU32,
     /// How many have stopped waiting without a dead letter, usually because they have succeeded.
     recovered: AtomicU64,
+    /// The number of successes from which the next recheck may run.
+    recheck_from: AtomicU64,
 }
 
 impl Waiters {
@@ -83,6 +89,14 @@ impl Claim {
     /// Returns whether a message of the topic has succeeded since this one last failed.
     pub(crate) fn has_topic_succeeded(&self) -> bool {
         self.topic.successes() > self.successes.load(Relaxed)
+    }
+
+    /// Returns whether the topic's successes have earned another recheck, and uses it up if so.
+    pub(crate) fn take_recheck(&self) -> bool {
+        let successes = self.topic.successes();
+        let take = |from| (successes >= from).then_some(successes + SUCCESSES_PER_RECHECK);
+        let [of_topic, _] = self.topic.waiters();
+        of_topic.recheck_from.try_update(Relaxed, Relaxed, take).is_ok()
     }
 
     /// Returns whether another waiting message of the topic has recovered since this one last

@@ -1,5 +1,7 @@
 //! The side effects of a shard's step, which the caller applies after releasing the shard's mutex.
 
+use std::task::Waker;
+
 use keylane_source::{DeadLetter, QueueId};
 
 use crate::observer::Event;
@@ -16,6 +18,8 @@ pub(crate) struct Effects {
     pub(crate) stale: Vec<(QueueId, u64)>,
     /// Dead letters to send to the sink.
     pub(crate) letters: Vec<(LetterId, DeadLetter)>,
+    /// The async tasks whose calls were interrupted.
+    pub(crate) interrupted_tasks: Vec<Waker>,
     /// The reason to stop the consumer, if the step requires a stop.
     pub(crate) stop: Option<String>,
     /// The slots of the queues whose budget or watermark the source thread should update.

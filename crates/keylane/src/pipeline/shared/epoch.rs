@@ -11,7 +11,7 @@
 //! | notified flag | shards set it, the source thread clears it | both |
 //! | outputs | shards add, the source thread takes | both |
 //! | reported losses | listeners that read their cancellation reason | the thread that settles the call |
-//! | lease, ceiling | source thread | shards, before a call |
+//! | lease, ceiling, lag | source thread | shards, before a call |
 //! | end of the lifted budget | the handle | shards, after a failure |
 //! | end of the remainder | source thread | shards, after a failure |
 //!
@@ -31,6 +31,7 @@ use super::readable::Readable;
 use super::reported_losses::ReportedLosses;
 use super::tenant_progress::TenantProgress;
 use super::topic::Topic;
+use super::turn::SharedLag;
 use super::turnstile::Turnstile;
 use crate::sync::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 
@@ -49,6 +50,7 @@ pub(crate) struct Epoch {
     /// [`Config::adopt_default_order`](crate::config::Config::adopt_default_order).
     pub(crate) lists_own_keys: bool,
     phase: AtomicU8,
+    pub(crate) lag: SharedLag,
     /// The deadline until which the queue's lock or group membership is known to be valid. If there
     /// is a deadline, it is set before the first message is admitted.
     lease: OnceLock<Lease>,
@@ -187,6 +189,7 @@ impl Epoch {
             salt: 0,
             lists_own_keys: false,
             phase,
+            lag: SharedLag::default(),
             lease,
             ceiling: AtomicU64::new(u64::MAX),
             lifted_end: AtomicU64::new(0),

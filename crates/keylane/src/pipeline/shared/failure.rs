@@ -153,7 +153,7 @@ impl FailureState {
     /// requires evidence that the service works for other messages.
     fn has_waited_enough(&self, failing_for: Duration, limits: &Limits<'_>) -> bool {
         let is_late = limits.policy.give_up_after.is_some_and(|limit| failing_for >= limit);
-        self.suspicion.is_abandoned || (is_late && self.suspicion.is_witnessed)
+        self.suspicion.is_abandoned || (is_late && self.suspicion.fails_alone)
     }
 
     fn refund(&mut self, attempts: &mut u32) {

@@ -34,6 +34,10 @@ impl Gate {
         }
     }
 
+    pub(crate) fn is_paused(&self) -> bool {
+        self.state() == GateState::Paused
+    }
+
     pub(crate) fn admits(&self) -> bool {
         matches!(self.state(), GateState::Open | GateState::Draining)
     }

@@ -1,15 +1,16 @@
-//! The position of a routing key in its message's payload.
+//! The position of a routing key in its message's payload, or of a lane's name in the message's key.
 //!
 //! A position needs no allocation, and stays valid when the message is copied or spilled.
-
-use keylane_source::Message;
 
 use crate::pipeline::in_memory;
 
 const START_BITS: u32 = 13;
 const LENGTH_BITS: u32 = 7;
+/// The most bytes that may follow a part for [`KeySpan::find`]. Searching further would cost more
+/// than the allocation that it saves.
+const SUFFIX_MAX: usize = 32;
 
-/// A key of 1 to 127 bytes that starts in the first 8 KiB of the payload, or [`NONE`](Self::NONE).
+/// 1 to 127 bytes that start in the first 8 KiB of a payload or a key, or [`NONE`](Self::NONE).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct KeySpan(u64);
 
@@ -17,14 +18,19 @@ impl KeySpan {
     pub(crate) const NONE: Self = Self(0);
     pub(super) const BITS: u32 = START_BITS + LENGTH_BITS;
 
-    /// Returns the span of `key`, or `None` if the key is not a slice of the payload or exceeds the
-    /// limits.
-    pub(crate) fn of(key: &[u8], message: &Message) -> Option<Self> {
-        let payload = message.payload()?;
-        let start = key.as_ptr().addr().checked_sub(payload.as_ptr().addr())?;
-        let fits = start < 1 << START_BITS && (1..1 << LENGTH_BITS).contains(&key.len());
-        (fits && start + key.len() <= payload.len())
-            .then_some(Self((start << LENGTH_BITS | key.len()) as u64))
+    /// Returns the span of `part`, or `None` if it is not a slice of `whole` or exceeds the limits.
+    pub(crate) fn of(part: &[u8], whole: &[u8]) -> Option<Self> {
+        let start = part.as_ptr().addr().checked_sub(whole.as_ptr().addr())?;
+        let fits = start < 1 << START_BITS && (1..1 << LENGTH_BITS).contains(&part.len());
+        (fits && start + part.len() <= whole.len())
+            .then_some(Self((start << LENGTH_BITS | part.len()) as u64))
+    }
+
+    /// Returns the span of a copy of `part` near the end of `whole`, where an encoded key has its
+    /// value.
+    pub(crate) fn find(part: &[u8], whole: &[u8]) -> Option<Self> {
+        let mut near_end = whole.windows(part.len().max(1)).rev().take(SUFFIX_MAX + 1);
+        Self::of(near_end.find(|it| it.first() == part.first() && *it == part)?, whole)
     }
 
     /// Decodes a span from the lowest [`BITS`](Self::BITS) bits, and ignores the others.
@@ -37,36 +43,40 @@ impl KeySpan {
     }
 
     #[inline]
-    pub(super) fn key(self, message: &Message) -> Option<&[u8]> {
+    pub(super) fn slice<'a>(self, whole: impl FnOnce() -> Option<&'a [u8]>) -> Option<&'a [u8]> {
         if self == Self::NONE {
             return None;
         }
         let start = in_memory(self.0 >> LENGTH_BITS);
         let length = in_memory(self.0 % (1 << LENGTH_BITS));
-        Some(&message.payload()?[start..start + length])
+        Some(&whole()?[start..start + length])
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-    use keylane_source::{Offset, QueueId};
-
     use super::*;
 
     #[test]
-    fn only_a_short_slice_of_the_payload_has_a_span_and_a_copy_keeps_it() {
-        let buffer: Bytes = (0..10_000_u32).map(|at| (at % 251) as u8).collect();
-        let message = Message::new(QueueId::new("t", 0), Offset::ZERO);
-        let message = message.with_payload(buffer.slice(100..8_500));
+    fn only_a_short_slice_has_a_span_and_a_copy_keeps_it() {
+        let buffer: Vec<_> = (0..10_000_u32).map(|at| (at % 251) as u8).collect();
+        let payload = &buffer[100..8_500];
+        let copy = payload.to_vec();
         for key in [100..101, 200..327, 8_291..8_418].map(|range| &buffer[range]) {
-            let span = KeySpan::of(key, &message).unwrap();
-            assert_eq!(KeySpan::from_bits(span.bits()).key(&message.detach()), Some(key));
+            let span = KeySpan::of(key, payload).unwrap();
+            assert_eq!(KeySpan::from_bits(span.bits()).slice(|| Some(&copy)), Some(key));
         }
         for range in [99..110, 200..200, 200..328, 8_292..8_300] {
-            assert_eq!(KeySpan::of(&buffer[range], &message), None);
+            assert_eq!(KeySpan::of(&buffer[range], payload), None);
         }
-        let short = message.with_payload(buffer.slice(100..110));
-        assert_eq!(KeySpan::of(&buffer[105..111], &short), None);
+        assert_eq!(KeySpan::of(&buffer[105..111], &buffer[100..110]), None);
+    }
+
+    #[test]
+    fn a_part_is_found_near_the_end() {
+        let key = [&b"71,72"[..], &[b'}'; SUFFIX_MAX]].concat();
+        let found = |part| KeySpan::find(part, &key)?.slice(|| Some(&key));
+        assert_eq!(found(b"72"), Some(&b"72"[..]));
+        assert_eq!([&b"71"[..], b"73", b"", &[b'}'; 100]].map(found), [None; 4]);
     }
 }

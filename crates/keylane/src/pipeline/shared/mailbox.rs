@@ -2,11 +2,10 @@
 
 use std::sync::Arc;
 
-use crossbeam_channel::TrySendError;
-
 use super::chunk::Chunk;
 use super::signals::Signals;
-use crate::sync::{AtomicBool, AtomicUsize, Ordering, Receiver, Sender, bounded};
+use super::turn::SharedLag;
+use crate::sync::{AtomicBool, AtomicUsize, Ordering, Receiver, Sender, unbounded};
 
 /// A channel of chunks whose capacity is counted in messages.
 pub(crate) struct Mailbox {
@@ -17,15 +16,20 @@ pub(crate) struct Mailbox {
     waiting: AtomicUsize,
     /// Whether the router has chunks that did not fit, and needs a wake-up when there is room.
     wants_room: AtomicBool,
+    /// The smallest lag that was sent since the reader last looked for a message that may overtake.
+    /// It includes the chunks that still wait for room.
+    pub(crate) least_lag: SharedLag,
 }
 
 impl Mailbox {
     pub(crate) fn new(capacity: usize) -> Arc<Self> {
-        // One slot per message is enough, because every chunk has at least one message.
-        let (sender, chunks) = bounded(capacity);
+        // `waiting` enforces the bound. An array would need a slot per message, in case every chunk
+        // has only one, and each send would use a slot that has left the cache.
+        let (sender, chunks) = unbounded();
         let waiting = AtomicUsize::new(0);
         let wants_room = AtomicBool::new(false);
-        Arc::new(Self { sender, chunks, capacity, waiting, wants_room })
+        let least_lag = SharedLag::default();
+        Arc::new(Self { sender, chunks, capacity, waiting, wants_room, least_lag })
     }
 
     /// Returns how many more messages fit into the channel.
@@ -38,11 +42,8 @@ impl Mailbox {
     pub(crate) fn send(&self, chunk: Chunk) -> bool {
         let messages = chunk.len();
         let waiting = self.waiting.fetch_add(messages, Ordering::SeqCst) + messages;
-        match self.sender.try_send(chunk) {
-            Ok(()) => {}
-            Err(TrySendError::Full(_)) => unreachable!("more chunks than messages"),
-            Err(TrySendError::Disconnected(_)) => unreachable!("both ends are here"),
-        }
+        assert!(waiting <= self.capacity, "the chunk does not fit");
+        self.sender.send(chunk).expect("both ends are here");
         waiting > self.capacity / 8
     }
 

@@ -52,9 +52,9 @@ impl Reports {
         if self.logs_keys { format() } else { without_keys(format) }
     }
 
-    /// Defers an error line that has no event until [`flush`](Self::flush).
-    pub(crate) fn defer_error(&self, line: String) {
-        self.log_limit.lock().summaries.push((Level::Error, line));
+    /// Defers a log line that has no event until [`flush`](Self::flush).
+    pub(crate) fn defer_line(&self, level: Level, line: String) {
+        self.log_limit.lock().summaries.push((level, line));
     }
 
     /// Defers an event until [`flush`](Self::flush), because the observer may need a lock that the

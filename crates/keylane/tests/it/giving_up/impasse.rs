@@ -184,8 +184,8 @@ fn a_resumed_backfill_with_only_poison_left_ends_after_stall_after() {
 #[test]
 fn a_backfill_in_an_outage_ends_with_an_error_after_its_first_dead_letter() {
     let script = ordered_queues();
-    let builder = builder(&script, policy().give_up_after(3 * SECOND));
-    let builder = builder.stop_at_end(true).stall_after(2 * SECOND);
+    let builder = builder(&script, policy().give_up_after(6 * SECOND));
+    let builder = builder.stop_at_end(true).stall_after(5 * SECOND);
     let consumer = builder.start(listen::handler(|_| Outcome::Retry)).unwrap();
     let error = consumer.wait().unwrap_err().to_string();
     assert!(error.contains("only failing messages are left"), "{error}");

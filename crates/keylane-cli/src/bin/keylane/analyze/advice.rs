@@ -38,8 +38,8 @@ impl Advice {
         let mut notes = Vec::new();
         if helps {
             let option = match concurrency <= THREADS_MAX {
-                true => format!("shards({concurrency})"),
-                false => format!("an async listener with open_max({concurrency})"),
+                true => format!("{concurrency} shards"),
+                false => format!("an async listener with open_max set to {concurrency}"),
             };
             notes.push(format!(
                 "Use {option}, if your handler mostly waits and its downstream can take {} msg/s.",
@@ -64,14 +64,14 @@ fn bottleneck(stats: &KeyStats, best: Prediction) -> Option<String> {
     let per_worker = stats.messages.div_ceil(best.concurrency as usize);
     match stats.hottest_keys.first() {
         Some(hot) if hot.messages > stats.keyless.max(per_worker) => Some(format!(
-            "The key \"{}\" has {} of the messages and runs serially. A finer key (route_by) or a batch \
+            "The key \"{}\" has {} of the messages and runs serially. A finer key or a batch \
              listener raises that limit.",
             shown(hot),
             stats.percent(hot.messages)
         )),
         _ if stats.keyless > per_worker => Some(format!(
-            "Keyless messages ({}) run serially, which limits throughput. Use NoKey::Spread if they need \
-             no order, or derive a key with route_by.",
+            "Keyless messages ({}) run serially, which limits throughput. Set no_key to spread if they need \
+             no order, or derive a key from a field or header.",
             stats.percent(stats.keyless)
         )),
         _ => None,
@@ -90,7 +90,7 @@ fn key_warnings(stats: &KeyStats) -> Vec<String> {
     if stats.keys_seen_once as f64 > 0.95 * (stats.messages - stats.keyless) as f64 {
         notes.push(
             "Almost no key repeats, so per-key ordering orders almost nothing. If the key is a message \
-             id, select the entity with route_by.".to_owned(),
+             id, take the entity's key from a field or header.".to_owned(),
         );
     }
     if stats.messages < 10_000 {

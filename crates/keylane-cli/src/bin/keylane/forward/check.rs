@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use keylane_service::rehearsal::{self, Fate, Finding, Rehearsal};
+use keylane_service::rehearsal::{Fate, Finding, Rehearsal};
 use keylane_service::{Call, Launch, Settings};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -74,10 +74,9 @@ pub(super) fn run(
     preview: Option<Preview>,
     is_json: bool,
 ) -> (String, bool) {
-    super::misses::disable_log();
     let dry_run = Arc::new(DryRun { endpoint, is_batched, preview, used: Mutex::default() });
     let probes = start_probes(&dry_run.endpoint);
-    let check = rehearsal::check(launch, Arc::<DryRun>::clone(&dry_run), || {
+    let check = launch.rehearse(Arc::<DryRun>::clone(&dry_run), || {
         let mut probed = Handle::current().block_on(probes.join_all());
         probed.sort_by_key(|(position, _)| *position);
         dry_run.selectors(settings).into_iter().chain(probed.into_iter().map(|it| it.1)).collect()

@@ -14,9 +14,9 @@ use parking_lot::RwLock;
 use serde_json::value::RawValue;
 
 use super::meters::FilterMeter;
-use super::misses::{Mismatch, REPORT_AFTER, topic_of};
+use super::misses::topic_of;
 use super::routes::peek;
-use advice::Evidence;
+use advice::FilterStats;
 
 const SYNTAX: &str = "expected header:NAME=VALUE or field:POINTER=VALUE, or the same with !=";
 
@@ -30,7 +30,7 @@ pub(super) struct Filter {
     filtered: Arc<AtomicU64>,
     /// Statistics on what the conditions have matched. They are kept per topic, because topics
     /// differ in their headers and formats.
-    evidence: RwLock<BTreeMap<&'static str, Arc<Evidence>>>,
+    evidence: RwLock<BTreeMap<&'static str, Arc<FilterStats>>>,
     is_rare: bool,
 }
 
@@ -114,9 +114,8 @@ impl Filter {
         if self.conditions.is_empty() {
             return Ok(true);
         }
-        let topic = topic_of(message);
-        let evidence = self.evidence_of(topic);
-        let (mut passes, mut should_report) = (true, false);
+        let evidence = self.evidence_of(topic_of(message));
+        let mut passes = true;
         for (index, (subject, condition)) in self.conditions.iter().enumerate() {
             if !subject.applies_to(message) {
                 continue;
@@ -125,14 +124,14 @@ impl Filter {
             let value = value.as_deref();
             let names = || self.names(subject, message);
             let is_accepted = condition.accepts(value);
-            should_report |= evidence.record_value(index, value, names);
+            evidence.record_value(index, value, names);
             if !condition.one_of.is_empty() {
                 let drift = evidence.drift(index);
-                should_report |= match value {
+                match value {
                     _ if is_accepted => drift.record_match(message),
                     Some(value) => drift.record_other_value(message, value),
                     None => drift.record_absence(message, names),
-                };
+                }
             }
             if !is_accepted {
                 passes = false;
@@ -142,10 +141,7 @@ impl Filter {
         // Do not count a tombstone that passes as a match, because tombstones pass every condition
         // on a field, even a mistyped condition.
         if message.payload().is_some() || !passes {
-            should_report |= evidence.record_result(passes);
-        }
-        if should_report {
-            self.mismatches_of(topic, REPORT_AFTER).into_iter().for_each(Mismatch::log);
+            evidence.record_result(passes);
         }
         Ok(passes)
     }

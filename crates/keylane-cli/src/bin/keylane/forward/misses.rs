@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use keylane_cli::text::printable;
+use keylane_service::problem::{Problem, Severity};
 use keylane_service::rehearsal::replay_advice;
 use keylane_source::{Message, QueueId};
 use parking_lot::Mutex;
@@ -16,14 +17,6 @@ pub(super) const REPORT_AFTER: u64 = 100;
 const NAMES_MAX: usize = 1_000;
 const NAME_CHARS_MAX: usize = 100;
 const SUGGESTIONS: usize = 3;
-
-static IS_LOGGED: AtomicBool = AtomicBool::new(true);
-
-/// Stops logging mismatches. `--check` lists them in its report instead, and the log's advice to
-/// replay messages would not apply.
-pub(super) fn disable_log() {
-    IS_LOGGED.store(false, Relaxed);
-}
 
 /// Returns the topic under which a message is counted. For a message from RocketMQ's retry topic,
 /// this is its original topic.
@@ -44,6 +37,8 @@ pub(super) struct Misses {
 
 /// A report about a filter condition or route that has matched no message.
 pub(super) struct Mismatch {
+    /// Identifies the condition and its topic, or the routes, while `what` changes.
+    pub(super) subject: String,
     pub(super) what: String,
     /// Replaces `what` in the log, if that names tenants.
     pub(super) logged: Option<String>,
@@ -55,8 +50,8 @@ pub(super) struct Mismatch {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Level {
-    /// Missing matches are expected, because `rare_selectors` is set. `--check` and the log only
-    /// warn.
+    /// Missing matches are expected, because `rare_selectors` is set, or the matches have resumed.
+    /// `--check` and the log only warn.
     Expected,
     /// A `!=` condition has not excluded any message. It may be mistyped, but it loses no message.
     /// `--check` warns, and a running forwarder reports a notice.
@@ -70,23 +65,18 @@ pub(super) enum Level {
 }
 
 impl Misses {
-    /// Records a match or a miss. Returns `true` exactly once, when the misses reach
-    /// [`REPORT_AFTER`] without any match.
-    pub(super) fn record(&self, is_match: bool, names: impl FnOnce() -> Vec<Vec<u8>>) -> bool {
+    /// Records a match or a miss.
+    pub(super) fn record(&self, is_match: bool, names: impl FnOnce() -> Vec<Vec<u8>>) {
         if self.has_matched.load(Relaxed) {
-            return false;
+            return;
         }
         if is_match {
             self.has_matched.store(true, Relaxed);
-            return false;
-        }
-        let count = self.count.fetch_add(1, Relaxed) + 1;
-        if count <= REPORT_AFTER {
+        } else if self.count.fetch_add(1, Relaxed) < REPORT_AFTER {
             let (names, mut known) = (names(), self.names.lock());
             let room = NAMES_MAX - known.len();
             known.extend(names.iter().take(room).map(|name| printable(name, NAME_CHARS_MAX)));
         }
-        count == REPORT_AFTER
     }
 
     /// Returns the number of misses, if there are at least `min` and nothing has matched.
@@ -114,30 +104,18 @@ impl Misses {
 }
 
 impl Mismatch {
-    /// Returns the text for a running forwarder, including advice on replaying the messages that it
+    /// Converts the mismatch for a running forwarder, with advice on replaying the messages that it
     /// has already consumed.
-    fn runtime_message(&self) -> String {
-        let replay = self.replay.map(|topic| format!("; {}", replay_advice(topic)));
-        format!("{}; {}{}", self.what, self.fix, replay.unwrap_or_default())
-    }
-
-    pub(super) fn problem(self) -> Option<String> {
-        matches!(self.level, Level::Suspicious | Level::Mistake).then(|| self.runtime_message())
-    }
-
-    pub(super) fn notice(self) -> Option<String> {
-        (self.level == Level::Unused).then(|| self.runtime_message())
-    }
-
-    pub(super) fn log(mut self) {
-        if !IS_LOGGED.load(Relaxed) {
-            return;
-        }
-        self.what = self.logged.take().unwrap_or(self.what);
-        let level = match self.level {
-            Level::Suspicious | Level::Mistake => log::Level::Error,
-            Level::Expected | Level::Unused => log::Level::Warn,
+    pub(super) fn into_problem(self) -> Problem {
+        let Self { subject, what, logged, fix, level, replay } = self;
+        let (severity, kind) = match level {
+            Level::Expected => (Severity::Advice, "selector"),
+            Level::Unused => (Severity::Notice, "unused_filter"),
+            Level::Suspicious | Level::Mistake => (Severity::Error, "selector"),
         };
-        log::log!(level, "{}", self.runtime_message());
+        let replay = replay.map(|topic| format!("; {}", replay_advice(topic))).unwrap_or_default();
+        let with_fix = |what: &str| format!("{what}; {fix}{replay}");
+        Problem::new(severity, kind, subject, with_fix(&what))
+            .logged_as(with_fix(logged.as_ref().unwrap_or(&what)))
     }
 }

@@ -14,7 +14,7 @@ use serde::Deserialize;
 
 use super::credentials::{self, Credentials};
 use super::meters::RouteMeters;
-use super::misses::{Level, Mismatch, Misses, REPORT_AFTER, topic_of};
+use super::misses::{Level, Mismatch, Misses, topic_of};
 use super::network::Network;
 use super::oauth;
 use super::path::{Template, Variable};
@@ -363,7 +363,8 @@ impl Routes {
             true => (Level::Expected, UNUSED_ROUTE),
             false => (Level::Suspicious, FIX_OR_DECLARE),
         };
-        Some(Mismatch { what, logged, fix, level, replay: self.first_topic.get().copied() })
+        let replay = self.first_topic.get().copied();
+        Some(Mismatch { subject: "routes".to_owned(), what, logged, fix, level, replay })
     }
 
     /// Returns the route and URL for a message. Fails if no route matches, or if the message's
@@ -384,9 +385,7 @@ impl Routes {
             self.first_topic.get_or_init(|| topic_of(call.message()));
             let names =
                 || Vec::from_iter((!self.hides_names && !name.is_empty()).then(|| name.to_vec()));
-            if self.selected.record(index.is_some(), names) {
-                self.mismatch(REPORT_AFTER).into_iter().for_each(Mismatch::log);
-            }
+            self.selected.record(index.is_some(), names);
         }
         let index = index.or(self.default);
         let route = &self.all[index.ok_or("no route selects the message, and there is no `to`")?];

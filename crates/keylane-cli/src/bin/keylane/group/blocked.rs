@@ -84,16 +84,11 @@ pub(super) fn list(flags: &ListFlags, json: bool) -> Result {
     let selection =
         Selection { search, tenant_hex: flags.tenant.hex(), enough: limit.saturating_add(1) };
     let (mut found, is_complete) = selection.run(&group)?;
-    // If the requested key is not blocked itself, show the blocked keys that it is ordered with.
-    // Omit them from JSON output, where a script could mistake one for the requested key and
-    // unblock it.
+    // If the requested key is not blocked itself, show the message that it waits for. Omit that from
+    // JSON output, where a script could mistake it for a blocked one and unblock it.
     if found.is_empty() && is_complete && !json {
         found = selection.blockers_in_lane(&group);
-        if !found.is_empty() {
-            note(
-                "that key is ordered together with the listed one, and would wait for it in its partition",
-            );
-        }
+        selection.explain(found.iter().map(|(_, key)| key));
     }
     let mut found: Vec<_> =
         found.into_iter().map(|(member, key)| (Some(&member.address), key)).collect();
@@ -288,9 +283,25 @@ impl Selection {
         selected.map(|key| BlockedKey { state: "no_owner".to_owned(), ..key.clone() })
     }
 
-    /// Returns the blocked keys that the selected key is ordered with, and so would wait for. They
-    /// are for display only: `unblock` must never drop a message of any other key than the selected
-    /// key.
+    /// Says why the selected key waits, given the `first` messages that it is ordered with.
+    fn explain<'a>(&self, mut first: impl Iterator<Item = &'a BlockedKey>) {
+        let by_key = Search { queue: None, cause: None, ..self.search.clone() };
+        match first.next() {
+            _ if by_key.key.is_none() && by_key.key_hex.is_none() => {}
+            None => note("no member shows a message of that key; one may still be at the broker"),
+            Some(message) if !by_key.selects(message) => note(
+                "that key is ordered together with the listed one, and would wait for it in its partition",
+            ),
+            Some(message) if message.state == "waiting" => note(
+                "that key has not failed; it waits for a worker, or for a limit on the calls or their rate",
+            ),
+            Some(_) => {}
+        }
+    }
+
+    /// Returns the first unfinished message that the selected key is ordered with in each partition.
+    /// They are for display only: `unblock` must never drop a message of any other key than the
+    /// selected key.
     fn blockers_in_lane<'a>(&self, group: &'a Group) -> Vec<(&'a Member, BlockedKey)> {
         let Search { key, key_hex, .. } = &self.search;
         let Some(key) = key_hex.clone().or_else(|| key.as_ref().map(|it| hex(it.as_bytes())))

@@ -121,7 +121,7 @@ impl Broker {
         format!(
             "the broker lists members of group {:?} ({count}), but they publish no status: a \
              service or a forwarder does so through its state topic or --admin, and a program on \
-             the plain crate has `Consumer::blocked_keys` and `Consumer::metrics` instead",
+             the plain crate has to report its metrics and blocked keys itself",
             self.group
         )
     }

@@ -1,5 +1,7 @@
 //! The partitions that no responding member owns.
 
+use std::collections::HashSet;
+
 use keylane_cli::{Failure, Result};
 use keylane_service::operator::{Command, Reply, Unowned, split_queue};
 
@@ -16,23 +18,24 @@ impl Group {
     /// Returns the partitions without an owner. If the broker is unreachable, this prints a warning
     /// and returns none.
     pub(super) fn unowned(&self) -> Vec<Unowned> {
-        self.look_up(self.partitions().into_iter().map(|(_, it)| it.queue.clone()))
+        let owned = self.partitions().into_iter().map(|(_, partition)| partition.queue.clone());
+        let mut found = self.look_up(owned.collect()).unwrap_or_default();
+        found.sort_by(|one, other| split_queue(&one.queue).cmp(&split_queue(&other.queue)));
+        found
     }
 
     /// Looks up the group's partitions at the broker, and returns those that are not in `known`.
-    pub(super) fn look_up(&self, known: impl IntoIterator<Item = String>) -> Vec<Unowned> {
+    /// Returns `None` if the members do not know which partitions the group should consume.
+    pub(super) fn look_up(&self, known: HashSet<String>) -> Option<Vec<Unowned>> {
         let via = self.shared.as_ref().map_or_else(|| &self.members[0].address, |it| &it.writer);
-        let mut found = match self.client.send(via, &Command::Unowned(known.into_iter().collect()))
-        {
-            Ok(Reply::Unowned { unowned }) => unowned.unwrap_or_default(),
+        match self.client.send(via, &Command::Unowned(known)) {
+            Ok(Reply::Unowned { unowned }) => unowned,
             Err(why) => {
                 note(&format!("warning: cannot tell whether every partition has an owner: {why}"));
-                Vec::new()
+                Some(Vec::new())
             }
-            Ok(_) => Vec::new(),
-        };
-        found.sort_by(|one, other| split_queue(&one.queue).cmp(&split_queue(&other.queue)));
-        found
+            Ok(_) => None,
+        }
     }
 
     /// Fails if a member did not respond, a partition has no owner, or no member runs.

@@ -43,6 +43,7 @@ fn expect(shell: &Shell, options: &str, texts: &[&str]) {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn each_topic_of_a_pattern_is_sampled_and_has_its_own_evidence() {
     let (cluster, url) = (MockCluster::new(1).unwrap(), Endpoint::start(|_| status(200)).url);
     let (shell, servers) = (Shell::new(), cluster.bootstrap_servers());

@@ -37,7 +37,13 @@ fn answer(code: i32, next: i64, messages: &[Written]) -> Frame {
 
 fn reading(tags: &[&'static str]) -> Decoder {
     let tags = tags.iter().map(|tag| Bytes::from_static(tag.as_bytes())).collect();
-    Decoder { keys: KeyRules::default(), tags, has_sql: false, unreadable: Unreadable::Stop }
+    Decoder {
+        keys: KeyRules::default(),
+        tags,
+        has_sql: false,
+        unreadable: Unreadable::Stop,
+        problems: ProblemReporter::default(),
+    }
 }
 
 fn found(frame: &Frame, asked: u64, gaps: Gaps) -> Found {
@@ -200,7 +206,8 @@ fn reading_stops_in_front_of_a_body_that_cannot_be_read() {
     assert_eq!((offsets(&first), first.position), (vec![41], at(42)));
     let bad = Written { flags: 1, ..written(42) };
     let error = failure(&answer(0, 44, &[bad, written(43)]), 42);
-    let start = "stalled at an unreadable message (see Config::unreadable): offset 42: Zlib body: ";
+    let start =
+        "stalled at an unreadable message (see the setting `unreadable`): offset 42: Zlib body: ";
     assert!(error.starts_with(start), "{error}");
 }
 

@@ -28,7 +28,9 @@ impl Exchange {
             _ => return self.report(Ok(pulled)),
         };
         let begin = self.begin();
-        let sighting = Sighting { begin, first, advances: self.advances(&pulled) };
+        let is_last = |first: Stamp| end.lag(first.offset) == Some(1);
+        let is_live = !self.hold.is_zero() && first.is_some_and(is_last);
+        let sighting = Sighting { begin, first, advances: self.advances(&pulled), is_live };
         match self.witnesses.check(self.queue, sighting, Instant::now()) {
             Check::None => self.accept(pulled),
             Check::FirstMessage(witness) => self.check_first_message(witness, pulled),
@@ -44,6 +46,12 @@ impl Exchange {
     pub(super) fn accept_rest(&self, pulled: Pulled) {
         self.offer_last_message(&pulled);
         self.report(Ok(pulled));
+    }
+
+    /// Runs a check that a delivered message has not waited for.
+    pub(super) fn verify(self: &Arc<Self>, witness: Stamp) {
+        let nothing = Pulled::Nothing { position: self.plan.from, end: EndOffset::Unknown };
+        self.check_first_message(witness, nothing);
     }
 
     /// Requests only a store time, which avoids a second download of the witness. The witness
@@ -78,6 +86,9 @@ impl Exchange {
     }
 
     fn accept(self: &Arc<Self>, pulled: Pulled) {
+        if self.plan.verifies.is_some() {
+            return self.report(Ok(pulled));
+        }
         let now = Instant::now();
         self.witnesses.accept(self.queue, self.advances(&pulled), self.sent, now);
         self.offer_last_message(&pulled);

@@ -66,7 +66,13 @@ impl Broker {
 
     pub(super) fn decoder(&self) -> Decoder {
         let tags = if self.is_filtered { ["wanted".into()].into() } else { HashSet::new() };
-        Decoder { keys: KeyRules::default(), tags, has_sql: false, unreadable: Unreadable::Stop }
+        Decoder {
+            keys: KeyRules::default(),
+            tags,
+            has_sql: false,
+            unreadable: Unreadable::Stop,
+            problems: keylane_source::ProblemReporter::default(),
+        }
     }
 
     pub(super) fn term(&self) -> usize {

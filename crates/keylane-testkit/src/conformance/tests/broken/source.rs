@@ -6,6 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
+use keylane_source::wrapper::Wrapper;
 use keylane_source::*;
 
 use super::super::scripted::Scripted;
@@ -330,10 +331,18 @@ fn spoil_message(bug: Bug, message: Message, first_key: Option<&Bytes>) -> Messa
     spoiled.with_headers(headers.into_iter().map(owned).collect())
 }
 
-impl Source for BrokenSource {
-    fn prepare(&mut self, _: &Preparation) {}
+impl Wrapper for BrokenSource {
+    type Inner = ScriptedSource;
 
-    fn poll(
+    fn inner(&self) -> &ScriptedSource {
+        &self.inner
+    }
+
+    fn inner_mut(&mut self) -> &mut ScriptedSource {
+        &mut self.inner
+    }
+
+    fn wrap_poll(
         &mut self,
         limits: FetchLimits,
         wait: Duration,
@@ -374,7 +383,7 @@ impl Source for BrokenSource {
         Ok(())
     }
 
-    fn seek(&mut self, queue: QueueId, to: SeekTo) {
+    fn wrap_seek(&mut self, queue: QueueId, to: SeekTo) {
         let again = !self.sought.insert(queue);
         let known = |offset: Position| offset <= self.script.look(|state| state.end(queue));
         match (self.bug, to) {
@@ -396,7 +405,7 @@ impl Source for BrokenSource {
         }
     }
 
-    fn pause(&mut self, queue: QueueId) {
+    fn wrap_pause(&mut self, queue: QueueId) {
         *self.pauses.entry(queue).or_default() += 1;
         match self.bug {
             Bug::IgnoresPause => {}
@@ -409,7 +418,7 @@ impl Source for BrokenSource {
         }
     }
 
-    fn resume(&mut self, queue: QueueId) {
+    fn wrap_resume(&mut self, queue: QueueId) {
         let pauses = self.pauses.entry(queue).or_default();
         *pauses = pauses.saturating_sub(1);
         if self.bug == Bug::CountsPauses && *pauses > 0 {
@@ -424,7 +433,7 @@ impl Source for BrokenSource {
         self.inner.resume(queue);
     }
 
-    fn commit(&mut self, commit: Commit) {
+    fn wrap_commit(&mut self, commit: Commit) {
         let again = !self.committed.insert(commit.queue);
         let drop_it = match self.bug {
             Bug::StoresNothing => true,
@@ -441,11 +450,7 @@ impl Source for BrokenSource {
         self.inner.commit(commit);
     }
 
-    fn look_up_committed(&mut self, queue: QueueId) {
-        self.inner.look_up_committed(queue);
-    }
-
-    fn settle_start(&mut self, queue: QueueId, start: SeekTo) {
+    fn wrap_settle_start(&mut self, queue: QueueId, start: SeekTo) {
         let end = Watermark::from(self.script.look(|state| state.end(queue)));
         match self.bug {
             Bug::StartsEachAlone => self.script.store(queue, end),
@@ -459,23 +464,19 @@ impl Source for BrokenSource {
         self.inner.settle_start(queue, start);
     }
 
-    fn release(&mut self, queue: QueueId) {
-        self.inner.release(queue);
-    }
-
-    fn waker(&self) -> SourceWaker {
+    fn wrap_waker(&self) -> SourceWaker {
         if self.bug == Bug::NoWaker { SourceWaker::noop() } else { self.inner.waker() }
     }
 
-    fn recycle(&mut self, emptied: Vec<Message>) {
+    fn wrap_recycle(&mut self, emptied: Vec<Message>) {
         self.given_back.extend(emptied);
     }
 
-    fn locks(&mut self) -> Option<&mut dyn QueueLocks> {
+    fn wrap_locks(&mut self) -> Option<&mut dyn QueueLocks> {
         (self.bug != Bug::NoLocks).then_some(self as &mut dyn QueueLocks)
     }
 
-    fn close(
+    fn wrap_close(
         &mut self,
         timeout: Duration,
         events: &mut Vec<SourceEvent>,
@@ -492,46 +493,6 @@ impl Source for BrokenSource {
             _ => {}
         }
         result
-    }
-
-    fn info(&self) -> SourceInfo {
-        SourceInfo::default()
-    }
-
-    fn queue_info(&self, _: QueueId) -> QueueInfo {
-        QueueInfo::default()
-    }
-
-    fn default_order(&self) -> Option<std::sync::Arc<dyn DefaultOrder>> {
-        None
-    }
-
-    fn confirm_end(&mut self) -> Result<bool, SourceError> {
-        Ok(true)
-    }
-
-    fn status(&self) -> SourceStatus {
-        SourceStatus::Working
-    }
-
-    fn revoke_time(&mut self, wanted: Duration) -> Duration {
-        wanted
-    }
-
-    fn traffic(&self) -> Traffic {
-        Traffic::default()
-    }
-
-    fn transactions(&mut self) -> Option<&mut dyn Transactions> {
-        None
-    }
-
-    fn output_sink(&mut self) -> Option<&mut dyn OutputSink> {
-        None
-    }
-
-    fn tracer(&self) -> Option<std::sync::Arc<dyn MessageTracer>> {
-        None
     }
 }
 

@@ -5,13 +5,14 @@ use std::time::Duration;
 use keylane_source::{Message, Offset, Position, QueueId, SourceWaker};
 
 use super::*;
-use crate::config::{Config, Mode};
+use crate::config::{Config, Mode, Tenants};
 use crate::listener::{IntoListener, listen};
 use crate::outcome::Outcome;
 use crate::pipeline::pull::tracker::Tracker;
 use crate::pipeline::shard::CUT_AFTER;
-use crate::pipeline::shared::chunk::{ChunkBuilder, Route, Tag};
+use crate::pipeline::shared::chunk::{ChunkBuilder, Extra, Route, Tag};
 use crate::pipeline::shared::epoch::Epoch;
+use crate::pipeline::shared::turn::{Lag, Turn};
 use crate::pipeline::threads::Parts;
 use crate::time::Clock;
 
@@ -20,26 +21,40 @@ const SLOW: Duration = Duration::from_micros(300);
 
 /// Creates threads with these numbers of unordered messages in their channels.
 fn threads<const N: usize>(messages: [u64; N]) -> Vec<ShardThread> {
-    let slow = listen::each(|_, _| {
+    threads_of(slow(), messages)
+}
+
+fn slow() -> impl IntoListener {
+    listen::each(|_, _| {
         let until = Clock.now() + SLOW;
         while Clock.now() < until {}
         Ok(Outcome::Done)
-    });
-    threads_of(slow, messages)
+    })
 }
 
 fn threads_of<const N: usize>(listener: impl IntoListener, messages: [u64; N]) -> Vec<ShardThread> {
-    let config = Arc::new(Config { shards: N, batch_max: 1, ..Config::default() });
+    threads_with(Config::default(), listener, messages)
+}
+
+fn threads_with<const N: usize>(
+    config: Config,
+    listener: impl IntoListener,
+    messages: [u64; N],
+) -> Vec<ShardThread> {
+    let config = Arc::new(Config { shards: N, batch_max: 1, ..config });
     let factory = listener.into_factory().expect("no executor is needed");
     let parts = Parts::new(&config, SourceWaker::noop(), false, &factory, None);
     let queue = QueueId::new("threads", 0);
     let epoch = Arc::new(Epoch::new(queue, 1, 0, None));
     let (mut tracker, mut chunk) = (Tracker::new(Position::ZERO), ChunkBuilder::default());
     let mut offsets = 0..;
+    let tenant = parts.source_loop.flow().tenants.as_ref().map(|table| table.named(b"threads"));
+    let extra = tenant.map(|tenant| Arc::new(Extra { tenant: Some(tenant), ..Extra::default() }));
     for (thread, messages) in parts.shard_threads.iter().zip(messages) {
         for offset in offsets.by_ref().take(usize::try_from(messages).unwrap()) {
             let offset = Offset::new(offset).unwrap();
-            let tag = Tag::new(Route::Spread, tracker.register(offset, 0, Clock.now()), None);
+            let bit = tracker.register(offset, 0, Clock.now());
+            let tag = Tag::new(Route::Spread, bit, extra.clone());
             chunk.push(Message::new(queue, offset), tag, &epoch, tracker.page());
             let RunsOn::Thread { mailbox, .. } = &thread.home.runs_on else { panic!("no thread") };
             mailbox.send(chunk.take(Clock.now()).unwrap());
@@ -91,7 +106,8 @@ fn in_order_of_arrival_a_thread_helps_a_shard_that_is_far_behind_or_may_be() {
         (Some(0), true, true),
     ];
     for (arrivals, offers, is_helped) in cases {
-        let mut threads = threads([12, 12]);
+        let config = Config { tenants: Some(Tenants::by_topic()), ..Config::default() };
+        let mut threads = threads_with(config, slow(), [12, 12]);
         start(&mut threads[1]);
         if offers {
             threads[1].home.owner().unwrap().offer_work();
@@ -196,13 +212,13 @@ fn after_a_long_call_a_thread_helps_the_shard_whose_messages_have_waited_longest
         Ok(Outcome::Done)
     });
     let mut threads = threads_of(long, [5, 5, 5]);
+    let began = Clock.now();
     for _ in 0..2 {
         assert_eq!(start(&mut threads[0]), 0);
         threads[0].call();
     }
-    for (thread, hours) in threads.iter().zip([3, 2, 1]) {
-        let since = Clock.now() + Duration::from_secs(hours * 3_600);
-        thread.home.owner().unwrap().set_waiting_since(Some(since));
+    for (thread, since) in threads.iter().zip([Clock.now(), began + CUT_AFTER / 2, began]) {
+        thread.home.owner().unwrap().set_turn(Some(Turn { lag: Lag::Far, since }));
     }
     assert_eq!(start(&mut threads[0]), 2);
 }

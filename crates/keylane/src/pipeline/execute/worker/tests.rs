@@ -66,13 +66,13 @@ fn a_call_is_a_stall_from_the_moment_on_that_the_option_names() {
     let begun_by = Clock.now();
 
     let mut stalls = Stalls::new(before);
-    let mut told = Vec::new();
     // The first check sees the call late. The next must come at the threshold, not a tick later.
-    stalls.check(&shards, (tick, after), before + after - tick / 2, |event| told.push(event));
-    assert!(told.is_empty(), "{told:?}");
+    stalls.check(&shards, (tick, after), before + after - tick / 2);
+    assert!(stalls.findings(before + after).is_empty());
     let at = stalls.next_at();
     assert!((before + after..=begun_by + after).contains(&at));
-    stalls.check(&shards, (tick, after), at, |event| told.push(event));
+    stalls.check(&shards, (tick, after), at);
+    let told: Vec<_> = stalls.findings(at).into_iter().map(|found| found.into_event()).collect();
     let [Event::Stalled { running_for, .. }] = &told[..] else { panic!("{told:?}") };
     assert_eq!(*running_for, after);
     worker.call(&cell);

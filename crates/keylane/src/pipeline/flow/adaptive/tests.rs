@@ -15,7 +15,7 @@ fn limits_with(
     rounds: usize,
     call_time: impl Fn(usize, usize, usize) -> Duration,
 ) -> Vec<usize> {
-    let (start, evidence) = (Clock.now(), &Evidence::default());
+    let (start, evidence) = (Clock.now(), &SuccessHistory::default());
     let (mut adaptive, mut now) =
         (AdaptiveLimit::new(Bounds { initial: 16, max: 512, call_timeout }, false, start), start);
     let round = |round| {

@@ -42,7 +42,7 @@ impl Flow {
         for failed in &report.failed {
             failed.topic.count_failure();
         }
-        let counts = self.gives_up && !report.failed.is_empty();
+        let counts = self.any_gives_up && !report.failed.is_empty();
         let successes = counts.then(|| self.keys.successes());
         self.update(now, |state| {
             state.metrics.timed_out += u64::from(report.has_timed_out);
@@ -85,14 +85,14 @@ impl Flow {
         let Some(breaker) = state.limiter.breaker_mut() else { return false };
         if tenant.is_some() && !self.independent.is_empty() {
             // Only the topic's own breaker judges its failures, and they lower no shared limit.
-            report.find_witnesses(breaker, false, state.now);
+            report.compare_with_successes(breaker, false, state.now);
             report.record_in(breaker, Attribution::Nobody, 0, state.now);
             if !report.succeeded.is_empty() {
                 state.latency.add(report.took);
             }
             return false;
         }
-        report.find_witnesses(breaker, tenant == Some(Standing::Down), state.now);
+        report.compare_with_successes(breaker, tenant == Some(Standing::Down), state.now);
         if report.is_part {
             return report.record_in(breaker, Attribution::Nobody, 0, state.now);
         }
@@ -178,8 +178,10 @@ impl Flow {
             (none @ None, ..) if has_recovered || (!was_open && is_open && has_timed_out) => {
                 let max = state.concurrency_limit.unwrap_or(self.ceiling.calls);
                 let usual = Adaptive::default().initial;
-                let initial =
-                    if is_open { usual.min(max.div_ceil(2)) } else { usual.max(2 * running) };
+                // Each doubling takes one call, so long calls start with `usual` per second.
+                let seconds = usize::try_from(latency.as_secs()).unwrap_or(usize::MAX).max(1);
+                let paced = usual.saturating_mul(seconds).max(2 * running);
+                let initial = if is_open { usual.min(max.div_ceil(2)) } else { paced };
                 let bounds = Bounds { initial, max, call_timeout: self.call_timeout };
                 *none = Some(AdaptiveLimit::new(bounds, false, now));
             }

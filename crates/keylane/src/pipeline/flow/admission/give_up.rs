@@ -38,6 +38,18 @@ impl Flow {
         }
     }
 
+    /// Returns whether the message's failure policy dead-letters or skips.
+    pub(super) fn gives_up_on(&self, message: &Message) -> bool {
+        let own = self.independent.of(message).and_then(|topic| topic.failure);
+        own.map_or(self.gives_up, |policy| policy.gives_up())
+    }
+
+    /// Returns the timeout of a call that begins with this message.
+    #[inline]
+    pub(crate) fn timeout_of(&self, message: &Message) -> Option<Duration> {
+        self.independent.of(message).and_then(|topic| topic.call_timeout).or(self.call_timeout)
+    }
+
     /// Returns how long the consumer's breaker has been open in total.
     pub(crate) fn outage_time(&self, now: Instant) -> Duration {
         let state = self.state.lock();
@@ -132,7 +144,7 @@ impl Flow {
         tag: &Tag,
         epoch: &Epoch,
     ) -> Exhaustion {
-        let is_guarded = self.gives_up
+        let is_guarded = self.gives_up_on(message)
             && self.letter_budget.is_some()
             && !epoch.is_budget_lifted(message.offset());
         let Some(breaker) = state.limiter.breaker().filter(|_| is_guarded) else {
@@ -148,7 +160,7 @@ impl Flow {
     /// Lets the failure policy apply although the breaker is open, because an operator has found the
     /// messages at fault. Returns whether the breaker was open.
     pub(crate) fn expire_breaker(&self, now: Instant) -> bool {
-        self.gives_up
+        self.any_gives_up
             && self.update(now, |state| {
                 state.limiter.breaker_mut().is_some_and(|breaker| breaker.expire_now(state.now))
             })

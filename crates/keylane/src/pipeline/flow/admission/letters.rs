@@ -67,7 +67,7 @@ impl Flow {
     /// outlast all successes of a backlog.
     pub(crate) fn await_token(&self, message: &Message, tag: &mut Tag) {
         let Some(budget) = &self.letter_budget else { return };
-        if self.gives_up && tag.claim().is_none() {
+        if self.gives_up_on(message) && tag.claim().is_none() {
             let topic = self.topics.get(message.topic());
             let mut budget = budget.lock();
             // Refill first, so that earlier successes do not fill the new room.
@@ -76,11 +76,15 @@ impl Flow {
         }
     }
 
-    /// Returns whether a waiting message would be dead-lettered if it were found malformed again,
+    /// Returns whether a waiting message would be dead-lettered if it failed on this `ground` again,
     /// and reserves its tokens if so.
-    pub(crate) fn reserve_token(&self, message: &Message, claim: &Claim, epoch: &Epoch) -> bool {
+    pub(crate) fn reserve_token(
+        &self,
+        ground: Ground,
+        (message, claim, epoch): (&Message, &Claim, &Epoch),
+    ) -> bool {
         let Some(budget) = &self.letter_budget else { return true };
-        if self.is_exempt(Ground::Malformed, message, epoch) {
+        if self.is_exempt(ground, message, epoch) {
             return true;
         }
         let topic = self.topics.get(message.topic());
@@ -128,7 +132,7 @@ impl Flow {
     fn is_exempt(&self, ground: Ground, message: &Message, epoch: &Epoch) -> bool {
         epoch.is_budget_lifted(message.offset())
             || match ground {
-                Ground::OutOfRetries | Ground::Unroutable => !self.gives_up,
+                Ground::OutOfRetries | Ground::Unroutable => !self.gives_up_on(message),
                 Ground::Rejected => false,
                 Ground::Malformed => {
                     !self.judges_malformed || self.has_outdated_format(message, epoch)

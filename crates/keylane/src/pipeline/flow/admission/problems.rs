@@ -23,7 +23,7 @@ impl Flow {
 
     pub(crate) fn breaker_problem(&self, now: Instant) -> Option<Problem> {
         let (mut what, since) = self.state.lock().limiter.breaker()?.problem()?;
-        if self.gives_up && self.is_breaker_open() {
+        if self.any_gives_up && self.is_breaker_open() {
             what = format!(
                 "{what}; if the service works and only poison messages are left, release them with \
                  {LIFT_BUDGET}"
@@ -41,8 +41,7 @@ impl Flow {
         };
         let rules = Some(self.rules().describe(is_temporary, self.hide_keys));
         let what = format!(
-            "rules in force: {} (`Consumer::set_rules` ends one; in a service, \
-             `keylane rules remove`)",
+            "rules in force: {} (in a service, `keylane rules remove` ends one)",
             rules.filter(|text| !text.is_empty())?
         );
         Some(Problem::new(ProblemKind::Rule, None, what))
@@ -64,8 +63,7 @@ impl Flow {
             }
             false => (
                 "limit that follows an outage",
-                "`Consumer::set_concurrency_limit` replaces it; in a service, \
-                 `keylane limit concurrency`",
+                "in a service, `keylane limit concurrency` replaces it",
             ),
         };
         let what =

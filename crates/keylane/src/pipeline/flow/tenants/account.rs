@@ -148,6 +148,7 @@ impl Account {
     ) {
         let (own, is_paused) = rules.of_tenant(self.tenant.name());
         self.notifies_all |= is_paused != self.is_paused;
+        let defaults = self.share.map_or(defaults, |share| share.limits(defaults));
         (self.limits, self.is_paused) = (own.or(defaults), is_paused);
         self.usage.set_weight(self.limits.weight.unwrap_or(1));
         self.configure_rate(batch_max, now);
@@ -268,6 +269,16 @@ impl Account {
             || self.share.is_some_and(|share| share.needs_admission(self.usage.running()))
             || self.limiter.needs_successes();
         watchlist.set(self.tenant.id(), &mut self.is_listed, is_watched);
+    }
+
+    pub(super) fn set_credit(&mut self, gives_credit: bool) {
+        self.limiter.set_credit(gives_credit);
+    }
+
+    pub(super) fn record_call_usage(&mut self) {
+        if let Some(share) = &mut self.share {
+            share.record_usage(self.usage.running(), !self.queue.is_empty());
+        }
     }
 
     pub(super) fn leave(mut self, watchlist: &Watchlist) {

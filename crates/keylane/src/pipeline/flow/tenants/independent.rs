@@ -3,28 +3,45 @@
 use std::time::{Duration, Instant};
 
 use super::TenantTable;
-use crate::config::{Config, Exhausted, IndependentTopic};
+use crate::config::{Calls, Config, Exhausted, IndependentTopic, Limits, Rate};
+use crate::control::CallUsage;
 use crate::pipeline::shared::tenant::Tenant;
 
 /// An independent topic's own workers.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Share {
     workers: usize,
-    is_exact: bool,
+    needs_admission: bool,
     is_unbatched: bool,
+    rate: Option<Rate>,
+    /// This member's share of its group's calls, which can be zero.
+    cap: usize,
+    usage: CallUsage,
 }
 
 impl Share {
     pub(super) fn of(topic: &IndependentTopic) -> Self {
         Self {
             workers: topic.workers,
-            is_exact: topic.is_limit_exact,
-            is_unbatched: topic.is_unbatched,
+            needs_admission: topic.needs_admission(),
+            is_unbatched: topic.calls == Calls::Each,
+            rate: topic.rate_limit,
+            cap: usize::MAX,
+            usage: CallUsage::default(),
         }
     }
 
     pub(super) fn workers(self) -> usize {
-        self.workers
+        self.workers.min(self.cap)
+    }
+
+    pub(super) fn record_usage(&mut self, running: usize, has_waiters: bool) {
+        self.usage.record(running, has_waiters && running >= self.cap);
+    }
+
+    /// Returns the topic's limits, which rules can override.
+    pub(super) fn limits(self, defaults: Limits) -> Limits {
+        Limits { rate: self.rate.map(Some).or(defaults.rate), ..defaults }
     }
 
     /// Returns the size of a call for which a shard has requested this many `messages`.
@@ -35,7 +52,7 @@ impl Share {
     /// Returns whether the table has to admit each call. It does not count short calls that bypass
     /// it, so it takes over once long calls use half of the share.
     pub(super) fn needs_admission(self, running: usize) -> bool {
-        self.is_exact || 2 * running > self.workers
+        self.needs_admission || 2 * running > self.workers
     }
 }
 
@@ -54,6 +71,22 @@ impl TenantTable {
         for topic in state.independent.clone().iter() {
             state.update(&self.named(topic.name.as_bytes()), |_, _, _| ());
         }
+    }
+
+    /// Caps a topic's concurrent calls, and returns how many are running.
+    pub(crate) fn cap_calls(&self, topic: &str, calls: usize, now: Instant) -> usize {
+        self.update(&self.named(topic.as_bytes()), now, |account, _, _| {
+            if let Some(share) = &mut account.share {
+                share.cap = calls;
+            }
+            account.usage.running()
+        })
+    }
+
+    pub(crate) fn take_call_usage(&self, topic: &str, now: Instant) -> CallUsage {
+        self.update(&self.named(topic.as_bytes()), now, |account, _, _| {
+            account.share.as_mut().map(|share| std::mem::take(&mut share.usage)).unwrap_or_default()
+        })
     }
 
     /// Returns how long the tenant's breaker has been open in total.

@@ -8,13 +8,13 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::pipeline::flow::evidence::Evidence;
+use crate::pipeline::flow::evidence::SuccessHistory;
 use crate::pipeline::shared::failure::Suspicion;
 
 /// Evidence from the calls of all tenants on whether the service works.
 #[derive(Debug)]
 pub(super) struct Peers<'a> {
-    pub(super) evidence: &'a Evidence,
+    pub(super) evidence: &'a SuccessHistory,
     /// Whether the last call result was a success, ignoring tenants that are down.
     pub(super) are_working: &'a mut bool,
     /// How long the consumer's breaker has been open in total.
@@ -109,7 +109,7 @@ mod tests {
     fn an_old_success_of_another_tenant_is_no_evidence_against_a_message() {
         let (start, limit) = (Clock.now(), Duration::from_secs(3_600));
         let at = |seconds| start + Duration::from_secs(seconds);
-        let (mut outage, mut evidence) = (Outage::new(start), Evidence::default());
+        let (mut outage, mut evidence) = (Outage::new(start), SuccessHistory::default());
         evidence.record_success(at(1), Duration::ZERO);
         let mut peers =
             Peers { evidence: &evidence, are_working: &mut true, outage_time: Duration::ZERO };

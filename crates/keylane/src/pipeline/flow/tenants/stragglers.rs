@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use crate::pipeline::flow::evidence::Evidence;
+use crate::pipeline::flow::evidence::SuccessHistory;
 use crate::pipeline::shared::tenant::TenantId;
 
 /// After this long without a fast success, the whole service is assumed to have become slower, and
@@ -25,7 +25,7 @@ pub(super) type Place = (Instant, TenantId);
 
 #[derive(Debug, Default)]
 pub(super) struct Stragglers {
-    evidence: Evidence,
+    evidence: SuccessHistory,
     /// The number of slow calls: all calls of stragglers, and the overdue calls of other tenants.
     slow: usize,
     /// The slow tenants (stragglers) that wait for room in their common share of the workers,
@@ -37,7 +37,7 @@ pub(super) struct Stragglers {
 
 impl Stragglers {
     /// Returns the record of all tenants' successful calls.
-    pub(super) fn evidence(&self) -> &Evidence {
+    pub(super) fn evidence(&self) -> &SuccessHistory {
         &self.evidence
     }
 

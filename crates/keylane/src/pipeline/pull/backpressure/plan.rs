@@ -167,7 +167,10 @@ mod tests {
     /// Plans for a queue that has filled its `window`, with 90 messages blocked behind their key.
     /// Returns the plan and the number of messages that it parks.
     fn plan_for(window: usize, mut seen: Observation, now: Instant) -> (Plan, usize) {
-        let policy = Policy::new(&Config { in_flight_max: 200, ..Config::default() });
+        let policy = Policy::new(&Config {
+            in_flight_max: crate::config::Setting::Default(200),
+            ..Config::default()
+        });
         let mut budget = Budget::new(Used { messages: 200, bytes: 1 << 20 }, 200);
         let mut account = Account::new(policy.span_max);
         budget.resize(window, std::iter::once(account.used));

@@ -45,12 +45,12 @@ impl Policy {
         // Tenants and `newest_per_key` benefit from reading ahead, so they keep the largest window.
         let reads_ahead = config.tenants.is_some() || config.newest_per_key.is_some();
         Self {
-            messages_max: config.in_flight_max,
+            messages_max: config.in_flight_max.get(),
             memory: Memory(config.in_flight_bytes_max),
             span_max: config.span_max,
             fetch: FetchLimits::new(config.fetch_max, config.fetch_bytes_max),
             grown_fetch_max: config.grown_fetch_max.unwrap_or(config.fetch_max),
-            has_timed_window: parks && !config.has_in_flight_max && !reads_ahead,
+            has_timed_window: parks && config.in_flight_max.chosen().is_none() && !reads_ahead,
             parks,
             spills: config.spill.is_some(),
             has_tenants: config.tenants.is_some(),

@@ -59,6 +59,11 @@ impl Workers {
         calls.saturating_mul(per_worker).max(MIN).min(self.rate_per_period())
     }
 
+    /// Returns how many messages the workers can start without a noticeable wait.
+    pub(super) fn at_once(&self) -> usize {
+        self.window_min().div_ceil(CALLS_PER_WORKER)
+    }
+
     /// Returns how many messages the rate limit allows to start in one period.
     pub(super) fn rate_per_period(&self) -> usize {
         self.flow.messages_in(PERIOD).unwrap_or(usize::MAX)

@@ -347,7 +347,7 @@ fn hash_under(
         }
         // The source's default order has put it in its queue's lane.
         (Route::NoKeyOfQueue, key)
-            if config.default_order.is_some() && (key.is_some() || !config.no_key_is_explicit) =>
+            if config.default_order.is_some() && (key.is_some() || config.no_key.is_none()) =>
         {
             LaneName::Key(NO_KEY)
         }

@@ -24,7 +24,7 @@ mod suspects;
 
 pub(crate) use self::range::Progress;
 use self::range::Range;
-pub(crate) use self::suspects::{IsolationStep, TrialConditions, Witness};
+pub(crate) use self::suspects::{IsolationStep, OtherCalls, TrialConditions};
 
 /// A message's permission to run is withdrawn if it is unused for this long. Otherwise the waiting
 /// message would keep counting as running.
@@ -39,7 +39,7 @@ const OPTION: &str = "(`isolate_crashes`)";
 
 /// The crash isolation state of one queue, for one assignment.
 #[derive(Debug)]
-pub(crate) struct Evidence {
+pub(crate) struct CrashRecord {
     mark: Mark,
     /// Whether the mark has changed since it was last stored.
     is_dirty: bool,
@@ -98,7 +98,7 @@ impl EpochView<'_> {
     }
 }
 
-impl Evidence {
+impl CrashRecord {
     /// Takes over the crash mark that the queue's previous owner has stored. Also returns the crash
     /// count if the mark's previous owner crashed.
     pub(crate) fn inherit(stored: &str, owner: u32, now: Instant) -> (Self, Option<u32>) {

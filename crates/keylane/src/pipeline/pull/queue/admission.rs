@@ -29,7 +29,7 @@ use std::vec::IntoIter;
 
 use keylane_source::{Fetch, Message, Position, QueueId};
 
-use super::end::Ends;
+use super::end::QueueEnd;
 use super::{Origin, Queue, Reading, State};
 use crate::config::Config;
 use crate::observer::Event;
@@ -43,6 +43,7 @@ use crate::pipeline::route::order::{Admit, RoutedAhead, States};
 use crate::pipeline::route::router::Router;
 use crate::pipeline::shared::chunk::Target;
 use crate::pipeline::shared::epoch::Epoch;
+use crate::pipeline::shared::turn::Lag;
 use crate::time::Clock;
 
 /// Whether an admission respects `span_max`, or may exceed it by one message.
@@ -67,9 +68,8 @@ impl Queue {
     /// Appends a fetch to the backlog and admits as much as fits. The rest stays in the backlog,
     /// and the queue is paused at the source until the backlog is empty.
     pub(super) fn handle_fetch(&mut self, fetch: Fetch, cx: &mut StepContext<'_>) {
-        // Let crash isolation check for messages that were running during an earlier crash.
-        self.find_suspects(&fetch.messages, cx);
         let State::Reading(reading) = &mut self.state else { return };
+        self.crashes.find_suspects(&fetch.messages, &reading.epoch, cx);
         if reading.begun_in == cx.numbers.step {
             return; // This fetch predates the seek, so it is from the old position.
         }
@@ -105,32 +105,6 @@ impl Queue {
         !self.is_held_back() && self.reading().is_some_and(|reading| reading.backlog.len() > 0)
     }
 
-    /// Returns this queue's input for planning a sweep (an inspection of the shards under
-    /// backpressure). `None` if the queue is not being consumed.
-    pub(in crate::pipeline) fn as_swept(&self) -> Option<SweptQueue<'_>> {
-        let Reading { epoch, account, .. } = self.reading()?;
-        let has_budget = self.has_budget();
-        Some(SweptQueue { id: self.id, slot: self.slot, epoch: epoch.number, account, has_budget })
-    }
-
-    /// Returns the number of offsets between the last admitted message and the end of the queue, or
-    /// zero if either is unknown.
-    pub(in crate::pipeline) fn unread(&self) -> u64 {
-        let tracker = self.reading().and_then(|reading| reading.tracker.as_ref());
-        tracker.and_then(|tracker| self.end.lag(tracker.position())).unwrap_or(0)
-    }
-
-    pub(in crate::pipeline) fn is_at_barrier(&self) -> bool {
-        self.reading().is_some_and(Reading::is_at_barrier)
-    }
-
-    /// Returns how many messages must finish before the backlog can pass a barrier, if it waits at
-    /// one.
-    pub(in crate::pipeline) fn unfinished_before_barrier(&self) -> Option<u64> {
-        let reading = self.reading().filter(|reading| reading.is_at_barrier())?;
-        Some(reading.tracker.as_ref()?.unfinished())
-    }
-
     /// Returns whether admission is suspended regardless of the budget: the application has paused
     /// the queue, stale commit metadata must be replaced first, or the queue is being levelled for
     /// its next owner.
@@ -159,7 +133,7 @@ impl Queue {
         // able to run at once, or a full span could be extended.
         if self.has_backlog() {
             let tries_again = match limit {
-                _ if self.is_at_barrier() => true,
+                _ if self.state.is_at_barrier() => true,
                 Some(Limit::Span) => self.extend_span(cx),
                 _ => false,
             };
@@ -172,6 +146,7 @@ impl Queue {
         if let Some(reading) = self.reading_mut() {
             reading.pause_or_resume(id, is_paused, cx);
         }
+        self.state.publish_lag(&self.end, cx);
     }
 
     /// Like [`admit`](Self::admit), but lets one message exceed the span limit if the limit is
@@ -191,8 +166,8 @@ impl Queue {
         let Self { id, slot, .. } = *self;
         let is_paused = self.is_held_back();
         // The offset at which the stored crash mark makes admission stop.
-        let marked_to = self.marked_to();
-        let states = self.states(cx.config);
+        let marked_to = self.crashes.admission_limit(&self.commits);
+        let states = states(id, &self.end, cx.config);
         let reading = self.reading_mut()?;
         let limit = cx.backpressure.check_parking(&reading.account).err();
         let may_admit = !is_paused && limit.is_none();
@@ -232,7 +207,6 @@ impl Queue {
         let mut route = |admission: &mut Admission<'_>, routed: &mut RoutedAhead| {
             if may_sample && let Some(mut sampled) = cx.keys.sample(admission, cx.source) {
                 cx.order.admit(slot, &mut sampled, routed, states.as_ref());
-                cx.keys.warn(id.topic(), |event| cx.shared.reports.defer(event));
             } else {
                 cx.order.admit(slot, admission, routed, states.as_ref());
             }
@@ -263,13 +237,6 @@ impl Queue {
         limit
     }
 
-    /// Returns what marks this queue's messages for `newest_per_key`, if that option is set.
-    fn states<'a>(&self, config: &'a Config) -> Option<States<'a>> {
-        let newest_per_key = config.newest_per_key.as_ref()?;
-        let end = if config.stop_at_end { self.ends.map(Ends::target) } else { None };
-        Some(States::new(newest_per_key, self.id, end))
-    }
-
     fn withdraw_inherited(&mut self, cause: Withdrawn, cx: &mut StepContext<'_>) {
         if self.refuse_replay(cause, cx) {
             return;
@@ -280,6 +247,59 @@ impl Queue {
             cx.report(Event::RoutingChanged { queue: self.id });
         }
     }
+}
+
+impl State {
+    /// Returns this queue's input for planning a sweep (an inspection of the shards under
+    /// backpressure). `None` if the queue is not being consumed.
+    pub(in crate::pipeline) fn as_swept(&self) -> Option<SweptQueue<'_>> {
+        let Reading { epoch, account, .. } = self.reading()?;
+        let has_budget = self.has_budget();
+        Some(SweptQueue {
+            id: epoch.queue,
+            slot: epoch.slot,
+            epoch: epoch.number,
+            account,
+            has_budget,
+        })
+    }
+
+    pub(in crate::pipeline) fn lag(&self) -> Lag {
+        self.reading().map_or(Lag::Far, |reading| reading.epoch.lag.get())
+    }
+
+    pub(in crate::pipeline) fn is_at_barrier(&self) -> bool {
+        self.reading().is_some_and(Reading::is_at_barrier)
+    }
+
+    /// Returns how many messages must finish before the backlog can pass a barrier, if it waits at
+    /// one.
+    pub(in crate::pipeline) fn unfinished_before_barrier(&self) -> Option<u64> {
+        let reading = self.reading().filter(|reading| reading.is_at_barrier())?;
+        Some(reading.tracker.as_ref()?.unfinished())
+    }
+
+    /// Tells the shards whether the queue has caught up. A queue that is being levelled keeps the
+    /// lag that the levelling has set.
+    pub(super) fn publish_lag(&self, end: &QueueEnd, cx: &mut StepContext<'_>) {
+        let Self::Reading(reading) = self else { return };
+        if !reading.levelling.has_begun() {
+            let unread = usize::try_from(end.unread(reading)).unwrap_or(usize::MAX);
+            let unread = unread.max(reading.backlog.len()); // The queue's end may be unknown.
+            reading.epoch.lag.set(cx.backpressure.lag(
+                reading.epoch.slot,
+                &reading.account,
+                unread,
+            ));
+        }
+    }
+}
+
+/// Returns what marks a queue's messages for `newest_per_key`, if that option is set.
+fn states<'a>(queue: QueueId, end: &QueueEnd, config: &'a Config) -> Option<States<'a>> {
+    let newest_per_key = config.newest_per_key.as_ref()?;
+    let end = if config.stop_at_end { end.target() } else { None };
+    Some(States::new(newest_per_key, queue, end))
 }
 
 impl Reading {

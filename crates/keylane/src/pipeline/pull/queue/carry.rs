@@ -32,7 +32,7 @@ pub(super) struct Carried {
 
 impl Carried {
     pub(super) fn open_epoch(&mut self, epoch: &mut Epoch, from: SeekTo, config: &Config) {
-        self.has_time_limit = config.failure.give_up_after.is_some();
+        self.has_time_limit = config.failure_policies().any(|it| it.give_up_after.is_some());
         if let SeekTo::Position(start) = from {
             self.history.forget_below(start);
         }

@@ -2,6 +2,7 @@
 //! calls end, the listener's `on_revoked` hooks return, the last commit is stored, and the queue is
 //! released.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use keylane_source::{QueueId, ResetCause};
@@ -11,9 +12,11 @@ use super::drain::Drain;
 use super::{EpochProgress, Queue, Reading, State};
 use crate::health::{Problem, ProblemKind};
 use crate::observer::Event;
+use crate::pipeline::execute::cell::ShardCell;
 use crate::pipeline::pull::commit::Redelivered;
 use crate::pipeline::pull::context::StepContext;
 use crate::pipeline::shared::epoch::Phase;
+use crate::report::QueueReport;
 
 /// How often a revocation checks whether the `on_revoked` hooks have returned.
 const HOOK_POLL: Duration = Duration::from_millis(5);
@@ -115,7 +118,7 @@ impl Queue {
         let time = deadlines.calls.saturating_duration_since(cx.now);
         let drain = self
             .end_epoch(Phase::Closing, time, cx)
-            .within(deadlines.setting, grace(cx.config, cx.now));
+            .within(deadlines.setting, grace(cx.config, self.id, cx.now));
         let owing = cx.shards.iter().filter(|cell| cell.shard.lock().hooks.owes(self.id));
         let hooks = owing.map(|cell| cell.index).collect();
         let reading = match std::mem::replace(&mut self.state, State::Gone) {
@@ -158,6 +161,35 @@ impl Queue {
             .then(|| Problem::new(ProblemKind::Handover, Some(id), what).lasting(lasting))
     }
 
+    /// Releases the queue during a stop, if the stop only waits for other queues' work. Returns the
+    /// queue's entry in the stop report once it is released. No call may start any more.
+    pub(in crate::pipeline) fn release_if_idle(
+        &mut self,
+        cx: &mut StepContext<'_>,
+    ) -> Option<QueueReport> {
+        let id = self.id;
+        let epoch = self.reading()?.epoch.number;
+        let is_done = |cell: &Arc<ShardCell>| {
+            let has_stopped = !cell.owes_stop_hook() || !cell.shard.lock().hooks.has_seen(epoch);
+            has_stopped && cx.shards.busy_with(cell.index, id).is_none()
+        };
+        let is_held = matches!(self.state, State::Reading(_)) && self.lock.is_wanted();
+        if !is_held || self.revocation.is_some() || !cx.shards.iter().all(is_done) {
+            return None;
+        }
+        self.crashes.release(cx);
+        self.commit(cx);
+        if !self.is_ready_for_handover(cx) {
+            return None;
+        }
+        let report = self.report(cx.shards, cx.config)?;
+        self.fence(cx);
+        self.lock.release(true, &self.commits, cx);
+        self.mark_gone();
+        cx.source.release(id);
+        Some(report)
+    }
+
     /// Returns whether the release must still wait for the final commit, whose deadline is `until`.
     fn awaits_final_commit(&mut self, mut until: Instant, cx: &StepContext<'_>) -> bool {
         if self.is_ready_for_handover(cx) {
@@ -184,7 +216,7 @@ impl Queue {
         let latest = closing.deadlines.commit(cx.config, cx.now);
         let (until, timed_out) =
             (*closing.commit_until.get_or_insert(latest), closing.drain.has_timed_out());
-        self.release_mark(cx);
+        self.crashes.release(cx);
         self.commit(cx);
         if self.awaits_final_commit(until, cx) {
             return;
@@ -198,7 +230,7 @@ impl Queue {
         if messages > 0 {
             cx.report(Event::WillRedeliver { queue: Some(queue), messages, is_bound, option });
         }
-        self.release_lock(is_idle, cx);
+        self.lock.release(is_idle, &self.commits, cx);
         self.mark_gone();
         cx.source.release(queue);
         cx.report(Event::Revoked { queue, watermark, committed, unfinished });

@@ -24,7 +24,7 @@ impl Queue {
     /// Releases the budget of the messages that the shards have finished since the last call.
     /// Commits at once if `commit_count` messages have finished since the last commit.
     pub(in crate::pipeline) fn take_finished(&mut self, cx: &mut StepContext<'_>) {
-        let is_read = self.has_budget();
+        let is_read = self.state.has_budget();
         let Some(reading) = self.reading_mut() else { return };
         let (messages, bytes) = reading.epoch.read_finished();
         let finished = messages - reading.accounted.0;
@@ -38,7 +38,8 @@ impl Queue {
         let uncommitted = self.commits.count_finished(finished);
         cx.counters.finished += finished;
         self.may_need_commit = true;
-        self.count_outputs(cx);
+        self.state.count_outputs(cx);
+        self.state.publish_lag(&self.end, cx);
         if cx.config.commit_count.is_some_and(|count| uncommitted >= count) {
             self.commit(cx);
         }
@@ -47,11 +48,6 @@ impl Queue {
     /// Returns whether the queue may have something new to commit, and clears that flag.
     pub(in crate::pipeline) fn take_may_need_commit(&mut self) -> bool {
         std::mem::take(&mut self.may_need_commit)
-    }
-
-    /// Returns whether a commit is in flight or waiting for a retry.
-    pub(in crate::pipeline) fn has_open_commit(&self) -> bool {
-        self.commits.committer().is_in_flight() || self.commits.committer().next_due().is_some()
     }
 
     /// Commits the watermark and its metadata, unless the broker already has them or another commit
@@ -80,11 +76,12 @@ impl Queue {
         let config = cx.config;
         let bytes_max =
             cx.source.transactions().map(|transactions| transactions.commit_bytes_max());
-        let mut next = self.with_snapshot(cx.shards, cx.is_stopping, |commits, snapshot| {
-            commits.choose_next(snapshot, room, bytes_max, config)
-        })?;
+        let mut next =
+            self.state.reading_mut()?.with_snapshot(cx.shards, cx.is_stopping, |snapshot| {
+                self.commits.choose_next(snapshot, room, bytes_max, config)
+            })?;
         // Add the crash mark, if crash isolation is on.
-        next.choice.text = self.with_mark(next.choice.text, cx);
+        next.choice.text = self.crashes.with_mark(next.choice.text, self.metadata_max(cx), cx);
         Some(next)
     }
 
@@ -107,14 +104,14 @@ impl Queue {
             cx.counters.commit_latency = took;
         }
         let outcome = self.commits.handle_response(commit, result, cx.now, &mut cx.numbers.random);
-        self.release_lock_if_committed(cx);
+        self.lock.release_if_committed(&self.commits, cx);
         if let (Some(committed), Some(reading)) =
             (self.commits.committer().acknowledged(), self.reading_mut())
         {
             reading.inherited.shorten_trail(committed);
         }
         if sent_at.is_some() {
-            self.update_outputs(cx, |buffer| buffer.on_commit_result(error.is_none()));
+            self.state.update_outputs(cx, |buffer| buffer.on_commit_result(error.is_none()));
         }
         match outcome {
             CommitOutcome::Late | CommitOutcome::Stored => {}
@@ -126,8 +123,8 @@ impl Queue {
                 self.may_need_commit = true;
             }
         }
-        self.confirm_mark();
-        if was_withdrawing && self.has_budget() {
+        self.crashes.confirm(&mut self.commits);
+        if was_withdrawing && self.state.has_budget() {
             self.admit(cx);
         }
         if cx.is_stopping || self.revocation.is_some() {
@@ -147,11 +144,6 @@ impl Queue {
             }
             _ => {}
         }
-    }
-
-    /// Cancels the remaining parts of a commit that was split into several transactions.
-    pub(in crate::pipeline) fn abandon_split(&mut self) {
-        self.commits.abandon_split();
     }
 
     /// Schedules the last commit to be sent again, because the broker may have lost it.
@@ -177,14 +169,15 @@ impl Queue {
         if self.has_unsent_outputs() {
             return false;
         }
-        if self.watermark().is_none() {
+        if self.state.watermark().is_none() {
             return true;
         }
-        let marked =
-            self.choose(cx).map(|choice| (choice.watermark, self.with_mark(choice.text, cx)));
+        let most = self.metadata_max(cx);
+        let marked = (self.choose(cx))
+            .map(|choice| (choice.watermark, self.crashes.with_mark(choice.text, most, cx)));
         // Check whether the crash mark is definitely stored. Even if the broker has the current
         // mark, a commit in flight may still overwrite it.
-        self.confirm_mark();
+        self.crashes.confirm(&mut self.commits);
         marked.is_some_and(|(watermark, text)| self.commits.has_stored(watermark, &text))
             && !self.is_mark_pending()
     }
@@ -198,14 +191,14 @@ impl Queue {
     /// Fences the epoch at shutdown, so that later completions are ignored, and sends a last commit
     /// if the watermark is not yet acknowledged.
     pub(in crate::pipeline) fn commit_last(&mut self, cx: &mut StepContext<'_>) {
-        self.keep_census(cx.shards, cx.config);
+        self.state.keep_census(&self.commits, cx.shards, cx.config);
         if let Some(reading) = self.reading() {
             reading.epoch.move_to(Phase::Fenced);
         }
         if self.has_unsent_outputs() {
             return; // No time is left to store them and then commit.
         }
-        let watermark = self.watermark();
+        let watermark = self.state.watermark();
         if let Some(watermark) = watermark.filter(|mark| self.commits.committer().lags(*mark)) {
             self.commits.retry_now(watermark);
             self.commit(cx);

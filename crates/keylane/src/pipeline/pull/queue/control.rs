@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use keylane_source::{SeekTo, Watermark};
+use keylane_source::SeekTo;
 
 use super::drain::Drain;
 use super::{Queue, Reading, State};
@@ -48,12 +48,6 @@ impl Restart {
 }
 
 impl Queue {
-    /// Returns whether the current epoch's messages still count against the budget.
-    pub(super) fn has_budget(&self) -> bool {
-        let State::Reading(reading) = &self.state else { return false };
-        reading.restart.as_ref().is_none_or(|restart| restart.drain.is_none())
-    }
-
     /// Marks the queue as paused, and returns whether it was already paused.
     pub(in crate::pipeline) fn pause(&mut self, now: Instant) -> bool {
         self.paused_at.replace(self.paused_at.unwrap_or(now)).is_some()
@@ -67,9 +61,9 @@ impl Queue {
     pub(in crate::pipeline) fn check_seek(&self, to: SeekTo) -> Result<(), ControlError> {
         let read = match (&self.state, self.revocation) {
             (State::Reading(reading), None) => reading.backlog_end.max(reading.start),
-            _ => self.refused_at().ok_or(ControlError::NotAssigned)?.into(),
+            _ => self.state.refused_at().ok_or(ControlError::NotAssigned)?.into(),
         };
-        let end = self.ends.map_or(read, |ends| ends.latest().max(read));
+        let end = self.end.latest().map_or(read, |end| end.max(read));
         match to {
             // Reject a position past the end. The source would report it as out of range, which by
             // default replays the whole queue.
@@ -88,15 +82,15 @@ impl Queue {
         now: Instant,
     ) {
         if let Some(to) = seek {
-            self.request_replay(to, now);
+            self.state.request_replay(to, now);
         }
         // Without a watermark nothing is in flight, and there is no position to return to.
         if !matches!(self.state, State::Reading(_))
-            || (seek.is_none() && self.watermark().is_none())
+            || (seek.is_none() && self.state.watermark().is_none())
         {
             return;
         }
-        self.keep_census(shards, config);
+        self.state.keep_census(&self.commits, shards, config);
         let Some(reading) = self.reading_mut() else { return };
         reading.epoch.move_to(Phase::Closing);
         let restart = reading.restart.get_or_insert(Restart { seek, drain: None, poll_at: now });
@@ -112,8 +106,8 @@ impl Queue {
         if cx.is_stopping || self.commits.committer().is_in_flight() || !self.is_stored(cx) {
             return;
         }
-        let watermark = self.watermark();
-        let mut ahead = self.finished_ahead(watermark, cx.config);
+        let watermark = self.state.watermark();
+        let mut ahead = self.state.finished_ahead(&self.commits, watermark, cx.config);
         let Some(reading) = self.reading_mut() else { return };
         let ended = Arc::clone(&reading.epoch);
         if let Some(to) = reading.restart.as_ref().and_then(|restart| restart.seek) {
@@ -124,15 +118,17 @@ impl Queue {
             reading.inherit_outputs();
         } else if let Some(mut watermark) = watermark {
             let trail = reading.inherited.take_trail();
+            let tracker = self.state.reading().and_then(|reading| reading.tracker.as_ref());
             if cx.source.info().metadata_max == 0 {
                 // The source stores no commit metadata, so forget the finished messages above the
                 // watermark, as a rebalance would. After seeking back, the source would not notice
                 // if the log had been truncated and their offsets reused.
                 ahead = Ahead::default();
-            } else if let Some(statement) = self.unmergeable_commit(cx.config) {
+            } else if let Some(tracker) = tracker
+                && let Some(statement) = self.commits.unmergeable_commit(tracker, cx.config)
+            {
                 (watermark, ahead) = statement;
-                let tracker = self.state.reading().and_then(|it| it.tracker.as_ref());
-                if let Some(messages @ 1..) = tracker.map(|it| self.commits.rewind(it)) {
+                if let messages @ 1.. = self.commits.rewind(tracker) {
                     let (queue, is_bound, option) = (Some(self.id), false, None);
                     cx.report(Event::WillRedeliver { queue, messages, is_bound, option });
                 }
@@ -152,10 +148,6 @@ impl Queue {
         self.begin(to, None, cx);
     }
 
-    fn unmergeable_commit(&self, config: &Config) -> Option<(Watermark, Ahead)> {
-        self.commits.unmergeable_commit(self.reading()?.tracker.as_ref()?, config)
-    }
-
     /// Ends the epoch if a restart is pending. Returns whether its calls have ended or timed out.
     fn have_calls_ended(&mut self, cx: &mut StepContext<'_>) -> bool {
         let queue = self.id;
@@ -164,7 +156,7 @@ impl Queue {
         };
         let drain = restart.drain.get_or_insert_with(|| {
             cx.source.pause(queue);
-            self.end_epoch(Phase::Closing, cx.config.revoke_timeout, cx)
+            self.end_epoch(Phase::Closing, cx.config.revoke_timeout.get(), cx)
         });
         let Some(reading) = self.reading_mut() else { return false };
         let is_over = drain.poll(cx);

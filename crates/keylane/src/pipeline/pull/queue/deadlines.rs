@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use keylane_source::Source;
+use keylane_source::{QueueId, Source};
 
 use crate::config::Config;
 use crate::observer::Event;
@@ -46,25 +46,25 @@ impl Deadlines {
     /// left unused goes to the commit. The commit gets at most `revoke_timeout`, so that a failing
     /// commit cannot hold up the group for long.
     pub(super) fn commit(&self, config: &Config, now: Instant) -> Instant {
-        self.calls.clamp(now, now + config.revoke_timeout) + self.commit_time
+        self.calls.clamp(now, now + config.revoke_timeout.get()) + self.commit_time
     }
 }
 
 /// Returns the limits that can end a wait for calls before [`Deadlines::calls`]. `None` if the user
 /// has set `revoke_timeout`.
-pub(super) fn grace(config: &Config, now: Instant) -> Option<Grace> {
-    (!config.revoke_is_explicit).then(|| Grace {
+pub(super) fn grace(config: &Config, queue: QueueId, now: Instant) -> Option<Grace> {
+    config.revoke_timeout.chosen().is_none().then(|| Grace {
         began: now,
         stalled_after: config.stalled_after(),
-        calls: config.flow.call_timeout.unwrap_or(WAIT_MAX),
-        has_call_timeout: config.flow.call_timeout.is_some(),
-        letters: config.revoke_timeout,
+        call_timeout: config.call_timeout_of(queue),
+        letters: config.revoke_timeout.get(),
     })
 }
 
 /// Returns a warning if the options allow a healthy call to outlast a revocation.
 pub(in crate::pipeline) fn short_wait(limit: GroupLimit, config: &Config) -> Option<Event> {
-    let (call_timeout, (granted, setting)) = (config.flow.call_timeout?, binding(limit, config));
+    let (call_timeout, (granted, setting)) =
+        (config.call_timeouts().max()?, binding(limit, config));
     let allowed = granted - commit_time(granted, config);
     (allowed < call_timeout).then_some(Event::RevokeWaitTooShort { call_timeout, allowed, setting })
 }
@@ -77,16 +77,16 @@ fn binding(limit: GroupLimit, config: &Config) -> (Duration, &'static str) {
 
 fn wanted(limit: GroupLimit, config: &Config) -> Duration {
     let with_commit = |calls: Duration| calls + calls / 4;
-    if config.revoke_is_explicit {
-        return with_commit(config.revoke_timeout);
+    if let Some(timeout) = config.revoke_timeout.chosen() {
+        return with_commit(timeout);
     }
     // Even if the group sets no limit, a hung call must not keep its queue indefinitely.
-    let unlimited = || with_commit(config.stalled_after().max(config.revoke_timeout));
+    let unlimited = || with_commit(config.stalled_after().max(config.revoke_timeout.get()));
     limit.map_or_else(unlimited, |(most, _)| most).min(WAIT_MAX)
 }
 
 fn commit_time(granted: Duration, config: &Config) -> Duration {
-    (granted / 5).min(config.revoke_timeout / 4)
+    (granted / 5).min(config.revoke_timeout.get() / 4)
 }
 
 #[cfg(test)]
@@ -96,9 +96,10 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     fn config(call_timeout: Option<u32>, revoke_timeout: Option<u32>) -> Config {
-        let mut config =
-            Config { revoke_is_explicit: revoke_timeout.is_some(), ..Config::default() };
-        config.revoke_timeout = revoke_timeout.map_or(config.revoke_timeout, |it| it * SECOND);
+        let mut config = Config::default();
+        if let Some(seconds) = revoke_timeout {
+            config.revoke_timeout = crate::config::Setting::Chosen(seconds * SECOND);
+        }
         config.flow.call_timeout = call_timeout.map(|it| it * SECOND);
         config
     }

@@ -2,21 +2,19 @@
 
 use std::time::{Duration, Instant};
 
-use keylane_source::EndOffset;
+use keylane_source::{EndOffset, QueueId};
 
-use super::{EpochProgress, Queue, State, WaitsFor};
+use super::{EpochProgress, Queue, Reading, State, WaitsFor};
 use crate::config::Config;
-use crate::control::QUEUE_PAUSED;
+use crate::control::PAUSED;
 use crate::health::{Problem, ProblemKind};
 use crate::metrics::QueueMetrics;
-use crate::observer::LONG_HOLD;
+use crate::observer::{Event, LONG_HOLD};
 use crate::pipeline::execute::shards::Shards;
+use crate::pipeline::pull::finding::{Finding, Subject};
 use crate::pipeline::pull::tracker::Unfinished;
 use crate::pipeline::shard::Sweep;
 use crate::report::QueueReport;
-
-/// A commit without a response for this long is a problem.
-const SLOW_COMMIT: Duration = Duration::from_secs(10);
 
 /// The message that holds a queue's watermark back.
 pub(in crate::pipeline) struct FirstUnfinished {
@@ -26,6 +24,45 @@ pub(in crate::pipeline) struct FirstUnfinished {
     pub(in crate::pipeline) span: u64,
 }
 
+impl Reading {
+    /// Returns the first unfinished message, if there is one.
+    pub(in crate::pipeline) fn first_unfinished(&mut self) -> Option<FirstUnfinished> {
+        self.watermark();
+        let tracker = self.tracker.as_ref()?;
+        let (epoch, span) = (self.epoch.number, tracker.span());
+        Some(FirstUnfinished { message: tracker.first_unfinished()?, epoch, span })
+    }
+}
+
+impl State {
+    /// Returns the wait of a starting queue, or the uncommitted message of one that is read.
+    pub(in crate::pipeline) fn finding(
+        &self,
+        queue: QueueId,
+        after: Duration,
+        now: Instant,
+    ) -> Option<Finding> {
+        let Self::Starting(starting) = self else {
+            return self.reading()?.uncommitted_finding(now);
+        };
+        let waiting = now.saturating_duration_since(starting.since);
+        let needs_lock = starting.waits_for == WaitsFor::Lock;
+        let error = if needs_lock { starting.last_error.clone() } else { None };
+        let is_listed = match starting.waits_for {
+            WaitsFor::Lock if error.is_some() || starting.retry_at.is_some() => true,
+            WaitsFor::Lease => true,
+            WaitsFor::Operator => false, // Its own problem names the ways out.
+            _ => waiting >= after,
+        };
+        let waits_for = starting.waits_for.description();
+        let event = Event::NotRead { queue, waits_for, waiting, error };
+        Some(match is_listed {
+            true => Finding::new(Subject::Start(queue), ProblemKind::Queue, Some(queue), event),
+            false => Finding::unlisted(Subject::Start(queue), event),
+        })
+    }
+}
+
 impl Queue {
     pub(in crate::pipeline) fn metrics(
         &mut self,
@@ -33,11 +70,11 @@ impl Queue {
         now: Instant,
         unix: Duration,
     ) -> QueueMetrics {
-        let watermark = self.watermark().or(self.refused_at());
+        let watermark = self.state.watermark().or(self.state.refused_at());
         let reading = self.reading();
         let tracker = reading.and_then(|reading| reading.tracker.as_ref());
         let waiting = match &self.state {
-            State::Starting(starting) => Some(starting.condition.lasting(now)),
+            State::Starting(starting) => Some(now.saturating_duration_since(starting.since)),
             _ => None,
         };
         let found = reading.and_then(|reading| sweep.epochs.get(&reading.epoch.number));
@@ -46,13 +83,13 @@ impl Queue {
             epoch: reading.map(|reading| reading.epoch.number),
             watermark,
             committed: self.commits.committer().acknowledged(),
-            end: match self.end {
+            end: match self.end.reported() {
                 EndOffset::At(end) => Some(end),
                 EndOffset::Unknown => None,
             },
-            lag: watermark.and_then(|watermark| self.end.lag(watermark.into())),
-            unfinished: self.unfinished_to_end(),
-            delayed: self.delayed().unwrap_or(0),
+            lag: watermark.and_then(|watermark| self.end.reported().lag(watermark.into())),
+            unfinished: reading.and_then(|reading| self.end.unfinished(reading)),
+            delayed: reading.and_then(|reading| self.end.delayed(reading)).unwrap_or(0),
             admitted_to: tracker.map(|tracker| tracker.position()),
             in_flight: tracker.map_or(0, |tracker| tracker.unfinished()),
             backlog: reading.map_or(0, |reading| reading.backlog.len() as u64),
@@ -73,15 +110,6 @@ impl Queue {
         }
     }
 
-    /// Returns the first unfinished message, if there is one.
-    pub(in crate::pipeline) fn first_unfinished(&mut self) -> Option<FirstUnfinished> {
-        let reading = self.reading_mut()?;
-        reading.watermark();
-        let tracker = reading.tracker.as_ref()?;
-        let (epoch, span) = (reading.epoch.number, tracker.span());
-        Some(FirstUnfinished { message: tracker.first_unfinished()?, epoch, span })
-    }
-
     /// Appends the queue's health problems. A wait counts as a problem once it has lasted for the
     /// `after` duration.
     pub(in crate::pipeline) fn problems(
@@ -100,17 +128,8 @@ impl Queue {
                     );
                     problems.push(problem(ProblemKind::Queue, what));
                 }
-                let waited = starting.condition.lasting(now);
-                let needs_lock = starting.waits_for == WaitsFor::Lock;
-                let refusal = starting.last_error.as_ref().filter(|_| needs_lock);
-                let is_retried = needs_lock && starting.retry_at.is_some();
-                let is_expired = starting.waits_for == WaitsFor::Lease;
-                if let Some(what) = self.refusal_problem() {
-                    problems.push(problem(ProblemKind::Queue, what).lasting(waited));
-                } else if refusal.is_some() || is_retried || is_expired || waited >= after {
-                    let cause = refusal.map(|error| format!(": {error}")).unwrap_or_default();
-                    let what =
-                        format!("{id}: has waited for {}{cause}", starting.waits_for.description());
+                if let Some(what) = self.state.refusal_problem(id) {
+                    let waited = now.saturating_duration_since(starting.since);
                     problems.push(problem(ProblemKind::Queue, what).lasting(waited));
                 }
             }
@@ -133,44 +152,33 @@ impl Queue {
             let stalled = problem(ProblemKind::Queue, format!("{id}: {error}"));
             problems.push(stalled.lasting(now.saturating_duration_since(*since)));
         }
-        problems.extend(self.crash_problem().map(|it| problem(ProblemKind::CrashIsolation, it)));
-        problems.extend(self.uncommitted_problem(now));
-        problems.extend(self.output_problem(now, after.min(LONG_HOLD)));
-        let retention = self.reading().and_then(|reading| reading.oldest.problem(id));
-        problems.extend(retention.map(|what| problem(ProblemKind::Retention, what)));
+        if let Some(reading) = self.reading() {
+            let record = self.crashes.record();
+            let crash = record.and_then(|record| record.problem(id, reading.tracker.as_ref()));
+            problems.extend(crash.map(|what| problem(ProblemKind::CrashIsolation, what)));
+            problems.extend(reading.output_problem(now, after.min(LONG_HOLD)));
+            let retention = reading.oldest.problem(id);
+            problems.extend(retention.map(|what| problem(ProblemKind::Retention, what)));
+        }
         let paused_for = self.paused_at.map(|at| now.saturating_duration_since(at));
         if let Some(lasting) = paused_for.filter(|lasting| *lasting >= after.min(LONG_HOLD)) {
-            let what = format!("{id}: {QUEUE_PAUSED}");
+            let what = format!("{id}: {PAUSED}");
             problems.push(problem(ProblemKind::Paused, what).lasting(lasting));
         }
-        problems.extend(self.sending_problem(now, SLOW_COMMIT));
-        self.commit_problems(now, problems);
+        if self.has_unsent_outputs() {
+            problems.extend(self.commits.sending_problem(now));
+        }
+        let of_commits = self.commits.problems(now);
+        let blocks = !of_commits.is_empty() && self.is_mark_pending() && self.waits_for_mark();
+        problems.extend(of_commits);
+        if blocks {
+            let what = format!("{id}: waits for the commit of its crash record; check the broker");
+            problems.push(problem(ProblemKind::Queue, what));
+        }
         if let Some((what, lasting)) =
             self.reading().and_then(|it| it.account.stall.problem(now, after))
         {
             problems.push(problem(ProblemKind::Standstill, what).lasting(lasting));
-        }
-    }
-
-    /// Appends health problems for slow or failing commits. Appends a further problem if those
-    /// commits block admission.
-    fn commit_problems(&self, now: Instant, problems: &mut Vec<Problem>) {
-        let (id, committer) = (self.id, self.commits.committer());
-        let problem = |kind, what| Problem::new(kind, Some(id), what);
-        let pending = committer.pending_since().map(|at| now.saturating_duration_since(at));
-        let overdue = pending.filter(|waited| *waited >= SLOW_COMMIT);
-        if let Some(waited) = overdue {
-            let what = format!("{id}: no response to its commit");
-            problems.push(problem(ProblemKind::Commits, what).lasting(waited));
-        }
-        if let (failures @ 1.., Some(error)) = (committer.failures(), committer.last_error()) {
-            let what = format!("{id}: commits have failed {failures} times: {error}");
-            problems.push(problem(ProblemKind::Commits, what));
-        }
-        let is_delayed = overdue.is_some() || committer.failures() > 0;
-        if is_delayed && self.is_mark_pending() && self.waits_for_mark() {
-            let what = format!("{id}: waits for the commit of its crash record; check the broker");
-            problems.push(problem(ProblemKind::Queue, what));
         }
     }
 
@@ -192,7 +200,7 @@ impl Queue {
         // After a lost lock or lease, uncommitted progress is still this consumer's responsibility,
         // unless another member has taken over.
         let has_progress = watermark.is_some_and(|watermark| watermark.get() > 0);
-        let is_ours = is_started || (has_progress && !self.is_lock_loss_settled());
+        let is_ours = is_started || (has_progress && !self.lock.is_loss_settled());
         let lags = is_ours
             && !self.commits.keeps_inherited()
             && watermark.is_some_and(|watermark| self.commits.committer().lags(watermark));

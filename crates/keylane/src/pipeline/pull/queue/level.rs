@@ -20,6 +20,7 @@ use super::{Queue, Reading, State};
 use crate::pipeline::pull::context::StepContext;
 use crate::pipeline::shard::LevelScan;
 use crate::pipeline::shared::gate::GateState;
+use crate::pipeline::shared::turn::Lag;
 
 mod decision;
 
@@ -62,35 +63,46 @@ impl Queue {
         calls_until: Instant,
         cx: &StepContext<'_>,
     ) -> bool {
-        let State::Reading(reading) = &self.state else { return true };
+        let room = self.metadata_room(cx);
+        let State::Reading(reading) = &mut self.state else { return true };
         // Do not level during a draining stop. A drain drops failed messages, so a scan would not
         // see that they are unfinished.
         let may_run = cx.shared.gate.state() == GateState::Open
             && reading.epoch.is_open()
             && reading.failure.is_none()
             && self.paused_at.is_none();
-        if may_run && self.continue_levelling(calls_until, cx) == Decision::Continue {
+        let is_revoked = self.revocation.is_some();
+        let is_covered = |reading: &mut Reading| reading.is_covered(&self.commits, room, cx);
+        if may_run
+            && reading.continue_levelling(calls_until, is_revoked, is_covered, cx)
+                == Decision::Continue
+        {
             return false;
         }
-        let State::Reading(reading) = &mut self.state else { return true };
         reading.levelling = Levelling::Over;
         reading.epoch.lower_ceiling(0);
         true
     }
+}
 
-    fn continue_levelling(&mut self, calls_until: Instant, cx: &StepContext<'_>) -> Decision {
-        let (slot, is_revoked) = (self.slot, self.revocation.is_some());
-        let Some(reading) = self.reading_mut() else { return Decision::End };
-        let Some(watermark) = reading.watermark() else { return Decision::End };
-        if !reading.levelling.has_begun() {
-            reading.fix_ceiling(cx);
+impl Reading {
+    fn continue_levelling(
+        &mut self,
+        calls_until: Instant,
+        is_revoked: bool,
+        is_covered: impl FnOnce(&mut Self) -> bool,
+        cx: &StepContext<'_>,
+    ) -> Decision {
+        let Some(watermark) = self.watermark() else { return Decision::End };
+        if !self.levelling.has_begun() {
+            self.fix_ceiling(cx);
             let schedule = Schedule::new(cx.now, calls_until, is_revoked);
-            reading.levelling =
+            self.levelling =
                 Levelling::Running(Running { schedule, baseline: None, scan_at: cx.now });
         }
-        let Levelling::Running(running) = &mut reading.levelling else { return Decision::End };
+        let Levelling::Running(running) = &mut self.levelling else { return Decision::End };
         running.schedule.shorten(calls_until);
-        if reading.epoch.ceiling().is_none_or(|ceiling| watermark.get() >= ceiling) {
+        if self.epoch.ceiling().is_none_or(|ceiling| watermark.get() >= ceiling) {
             return Decision::End;
         }
         if cx.now < running.scan_at.min(running.schedule.until()) {
@@ -99,21 +111,19 @@ impl Queue {
         running.scan_at = cx.now + SCAN_INTERVAL;
         // The next release may have another routing, and would then refuse a list of finished
         // messages whose outputs are exactly once. So a stop avoids leaving one.
-        let avoids_list = cx.is_stopping && reading.epoch.outputs.is_transactional();
-        let is_covered = !avoids_list && self.is_covered(cx);
-        let outlook = self.reading_mut().and_then(|it| it.scan_shards(slot, is_covered, cx));
-        let Some(outlook) = outlook else { return Decision::End };
+        let avoids_list = cx.is_stopping && self.epoch.outputs.is_transactional();
+        let is_covered = !avoids_list && is_covered(self);
+        let Some(outlook) = self.scan_shards(is_covered, cx) else { return Decision::End };
         let may_shorten = !is_revoked && cx.config.tenants.is_some();
-        match (reachable_share(&outlook), self.reading_mut()) {
-            (Some(share), Some(reading)) if may_shorten => reading.shorten_levelling(share),
+        match reachable_share(&outlook) {
+            Some(share) if may_shorten => self.shorten_levelling(share),
             _ => decide(&outlook),
         }
     }
-}
 
-impl Reading {
     fn fix_ceiling(&mut self, cx: &StepContext<'_>) {
         let Some(tracker) = &mut self.tracker else { return };
+        self.epoch.lag.set(Lag::CaughtUp); // The next owner waits for the gaps.
         // Calls start and finish under their shard's mutex. While all shards' mutexes are held,
         // every started message is either in flight or finished, and each later call sees the
         // ceiling. No other thread holds two of these mutexes, so this cannot deadlock.
@@ -146,12 +156,7 @@ impl Reading {
 
     /// Lowers the ceiling to the first message that cannot finish, and describes the unfinished
     /// messages below it.
-    fn scan_shards(
-        &mut self,
-        slot: usize,
-        is_covered: bool,
-        cx: &StepContext<'_>,
-    ) -> Option<ScanResult> {
+    fn scan_shards(&mut self, is_covered: bool, cx: &StepContext<'_>) -> Option<ScanResult> {
         let Self { levelling: Levelling::Running(running), tracker: Some(tracker), epoch, .. } =
             self
         else {
@@ -182,7 +187,7 @@ impl Reading {
         let (mut all, mut by_shard) = (0, vec![0; cx.shards.len()]);
         tracker.visit_gaps(epoch.ceiling()?, |outbox| {
             all += 1;
-            if let Some(shard) = cx.order.shard_of(slot, outbox) {
+            if let Some(shard) = cx.order.shard_of(epoch.slot, outbox) {
                 by_shard[shard] += 1;
             }
         });

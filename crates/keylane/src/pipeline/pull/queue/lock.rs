@@ -9,6 +9,7 @@ use keylane_source::{LockReply, LockTag, SourceError};
 
 use super::{Queue, State, WaitsFor};
 use crate::observer::Event;
+use crate::pipeline::pull::commit::Commits;
 use crate::pipeline::pull::context::StepContext;
 
 /// A lock is requested again this long after a refusal or a failure.
@@ -16,15 +17,15 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The lock of one queue, and the requests for it.
 #[derive(Debug, Default)]
-pub(super) struct QueueLock {
+pub(crate) struct QueueLock {
     /// The lock's state. `None` if it is neither held nor requested.
     wanted: Option<Wanted>,
     /// The requests in flight, oldest first. Responses may arrive in any order, and losing the lock
     /// invalidates all requests.
     requests: VecDeque<(LockTag, Instant)>,
-    /// Whether the broker has refused the lock since it last granted it. A failed request leaves
+    /// When the broker first refused the lock after it last granted it. A failed request leaves
     /// this unchanged.
-    is_refused: bool,
+    refused_at: Option<Instant>,
     /// Whether the lock was lost before any message had finished while it was held.
     was_unused: bool,
     at_broker: AtBroker,
@@ -74,7 +75,7 @@ impl QueueLock {
     }
 
     /// Records a request to acquire or renew the lock.
-    fn record_request(&mut self, tag: LockTag, lease: Duration, now: Instant) {
+    pub(crate) fn record_request(&mut self, tag: LockTag, lease: Duration, now: Instant) {
         self.wanted = Some(Wanted { held_until: self.held_until(), request_at: now + lease / 6 });
         // Forget requests that are older than one lease period. A lock granted for such a request
         // would already have expired.
@@ -96,19 +97,73 @@ impl QueueLock {
         let (held_until, request_at) = (Some(asked_at + lease), asked_at + lease / 3);
         self.wanted = Some(Wanted { held_until, request_at });
     }
+
+    /// Whether this member has nothing left to commit after losing the lock. That is the case if no
+    /// message had finished, or another member has taken over.
+    pub(super) fn is_loss_settled(&self) -> bool {
+        self.was_unused || self.refused_at.is_some()
+    }
+
+    /// Returns when the lock next has to be renewed or checked for expiry.
+    pub(super) fn next_due(&self, state: &State) -> Option<Instant> {
+        let Wanted { held_until, request_at } = self.wanted.filter(|_| state.renews_lock())?;
+        Some(held_until.map_or(request_at, |until| until.min(request_at)))
+    }
+
+    /// Returns whether the broker may hold the lock, and no commit or output in flight prevents its
+    /// release.
+    pub(in crate::pipeline) fn is_free(&self, commits: &Commits) -> bool {
+        self.at_broker != AtBroker::Nothing
+            && !commits.committer().is_in_flight()
+            && !commits.sending().may_overlap()
+    }
+
+    /// Stops renewing the lock. If no call is running (`is_idle`), also releases the lock at the
+    /// broker, after any commit in flight. Otherwise the lock is left to expire.
+    pub(super) fn release(&mut self, is_idle: bool, commits: &Commits, cx: &mut StepContext<'_>) {
+        self.wanted = None;
+        self.at_broker = match self.at_broker {
+            AtBroker::MayBeHeld | AtBroker::ReleaseAfterCommit if is_idle => {
+                AtBroker::ReleaseAfterCommit
+            }
+            _ => AtBroker::Nothing,
+        };
+        self.release_if_committed(commits, cx);
+    }
+
+    /// Completes a pending release, unless a commit or an output could still follow the next
+    /// owner's.
+    pub(super) fn release_if_committed(&mut self, commits: &Commits, cx: &mut StepContext<'_>) {
+        if self.at_broker != AtBroker::ReleaseAfterCommit || !self.is_free(commits) {
+            return;
+        }
+        self.at_broker = AtBroker::Nothing;
+        if let Some(locks) = cx.source.locks() {
+            locks.release(&[commits.queue()]);
+        }
+    }
+}
+
+impl State {
+    fn waits_for_lock(&self) -> bool {
+        matches!(self, Self::Starting(starting) if starting.waits_for == WaitsFor::Lock)
+    }
+
+    /// Returns whether to keep renewing the lock. A closing queue renews it while it waits for its
+    /// calls, but not after that wait has timed out.
+    fn renews_lock(&self) -> bool {
+        !matches!(self, Self::Closing(closing) if closing.drain.has_timed_out())
+    }
+
+    fn retry_lock(&mut self, error: SourceError, now: Instant) {
+        self.start(WaitsFor::Lock, Some(now + RETRY_DELAY), now);
+        if let Self::Starting(starting) = self {
+            starting.last_error = Some(error);
+        }
+    }
 }
 
 impl Queue {
-    /// Records that a request for the queue's lock has been sent.
-    pub(in crate::pipeline) fn record_lock_request(
-        &mut self,
-        tag: LockTag,
-        lease: Duration,
-        now: Instant,
-    ) {
-        self.lock.record_request(tag, lease, now);
-    }
-
     /// Handles a lock reply. `tag` identifies the request; `None` is an unsolicited loss of the
     /// lock.
     pub(super) fn lock_reply(
@@ -120,29 +175,29 @@ impl Queue {
         let queue = self.id;
         let Some(tag) = tag else { return self.lock_lost(cx) };
         let Some(asked_at) = self.lock.take_request(tag) else { return };
-        let waits = self.waits_for_lock();
+        let waits = self.state.waits_for_lock();
         if waits {
             self.lock.wanted = None; // The reply either grants it or leads to a new request.
         }
         if matches!(reply, LockReply::Refused | LockReply::Lost) && self.lock.requests.is_empty() {
             self.lock.at_broker = AtBroker::Nothing;
         }
-        let is_refused = match reply {
-            LockReply::Held => false,
-            LockReply::Refused => true,
-            _ => self.lock.is_refused,
+        let refused_at = match reply {
+            LockReply::Held => None,
+            LockReply::Refused => self.lock.refused_at.or(Some(cx.now)),
+            _ => self.lock.refused_at,
         };
         match reply {
             LockReply::Held => self.lock_held(asked_at, cx),
             LockReply::Refused if waits => {
                 let mut why = "another member holds it".to_owned();
                 why.extend(cx.source.advice(Symptom::RefusedLock).map(|it| format!(" ({it})")));
-                self.retry_lock(SourceError::retryable(why), cx.now);
+                self.state.retry_lock(SourceError::retryable(why), cx.now);
                 cx.report(Event::LockRefused { queue, error: None });
             }
             LockReply::Failed(error) => {
                 if waits {
-                    self.retry_lock(error.clone(), cx.now);
+                    self.state.retry_lock(error.clone(), cx.now);
                 } else if let Some(wanted) = &mut self.lock.wanted {
                     wanted.request_at = wanted.request_at.min(cx.now + RETRY_DELAY);
                 }
@@ -151,39 +206,23 @@ impl Queue {
             LockReply::Refused | LockReply::Lost => self.lock_lost(cx),
             other => log::warn!(target: "keylane", "{queue}: unknown lock reply {other:?}"),
         }
-        self.lock.is_refused = is_refused; // Last, because a loss resets the lock.
+        self.lock.refused_at = refused_at; // Last, because a loss resets the lock.
     }
 
-    fn retry_lock(&mut self, error: SourceError, now: Instant) {
-        self.start(WaitsFor::Lock, Some(now + RETRY_DELAY), now);
-        if let State::Starting(starting) = &mut self.state {
-            starting.last_error = Some(error);
-        }
-    }
-
-    /// Whether this member has nothing left to commit after losing the lock. That is the case if no
-    /// message had finished, or another member has taken over.
-    pub(super) fn is_lock_loss_settled(&self) -> bool {
-        self.lock.was_unused || self.lock.is_refused
-    }
-
-    /// Returns whether the queue is waiting for a lock that another member holds.
-    pub(in crate::pipeline) fn is_locked_out(&self) -> bool {
-        self.waits_for_lock() && self.lock.is_refused
-    }
-
-    fn waits_for_lock(&self) -> bool {
-        matches!(&self.state, State::Starting(starting) if starting.waits_for == WaitsFor::Lock)
+    /// Returns since when the queue has been waiting, if it waits for a lock that another member
+    /// holds.
+    pub(in crate::pipeline) fn locked_out_since(&self) -> Option<Instant> {
+        if self.state.waits_for_lock() { self.lock.refused_at } else { None }
     }
 
     /// Handles a grant of the lock. Its lease counts from `asked_at`, the time of the request.
     fn lock_held(&mut self, asked_at: Instant, cx: &mut StepContext<'_>) {
         let Some(lease) = cx.source.locks().map(|locks| locks.lease()) else { return };
-        let waits = self.waits_for_lock();
+        let waits = self.state.waits_for_lock();
         if asked_at + lease <= cx.now {
             // The grant arrived so late that its lease has already expired.
             if waits && self.lock.requests.is_empty() {
-                self.start(WaitsFor::Lock, Some(cx.now), cx.now);
+                self.state.start(WaitsFor::Lock, Some(cx.now), cx.now);
             }
             return;
         }
@@ -216,7 +255,7 @@ impl Queue {
             return;
         }
         cx.source.pause(self.id); // Further fetches would be discarded.
-        self.start(WaitsFor::Lock, Some(cx.now), cx.now);
+        self.state.start(WaitsFor::Lock, Some(cx.now), cx.now);
     }
 
     /// Treats an expired lock as lost. Returns whether the lock is due for renewal.
@@ -227,52 +266,7 @@ impl Queue {
             self.lock_lost(cx);
             return false;
         }
-        cx.now >= request_at && self.renews_lock()
-    }
-
-    /// Returns whether to keep renewing the lock. A closing queue renews it while it waits for its
-    /// calls, but not after that wait has timed out.
-    fn renews_lock(&self) -> bool {
-        !matches!(&self.state, State::Closing(closing) if closing.drain.has_timed_out())
-    }
-
-    /// Returns when the lock next has to be renewed or checked for expiry.
-    pub(super) fn lock_due(&self) -> Option<Instant> {
-        let Wanted { held_until, request_at } = self.lock.wanted.filter(|_| self.renews_lock())?;
-        Some(held_until.map_or(request_at, |until| until.min(request_at)))
-    }
-
-    /// Returns whether the broker may hold the lock, and no commit or output in flight prevents its
-    /// release.
-    pub(in crate::pipeline) fn has_free_lock(&self) -> bool {
-        self.lock.at_broker != AtBroker::Nothing
-            && !self.commits.committer().is_in_flight()
-            && !self.commits.sending().may_overlap()
-    }
-
-    /// Stops renewing the lock. If no call is running (`is_idle`), also releases the lock at the
-    /// broker, after any commit in flight. Otherwise the lock is left to expire.
-    pub(super) fn release_lock(&mut self, is_idle: bool, cx: &mut StepContext<'_>) {
-        self.lock.wanted = None;
-        self.lock.at_broker = match self.lock.at_broker {
-            AtBroker::MayBeHeld | AtBroker::ReleaseAfterCommit if is_idle => {
-                AtBroker::ReleaseAfterCommit
-            }
-            _ => AtBroker::Nothing,
-        };
-        self.release_lock_if_committed(cx);
-    }
-
-    /// Completes a pending release, unless a commit or an output could still follow the next
-    /// owner's.
-    pub(super) fn release_lock_if_committed(&mut self, cx: &mut StepContext<'_>) {
-        if self.lock.at_broker != AtBroker::ReleaseAfterCommit || !self.has_free_lock() {
-            return;
-        }
-        self.lock.at_broker = AtBroker::Nothing;
-        if let Some(locks) = cx.source.locks() {
-            locks.release(&[self.id]);
-        }
+        cx.now >= request_at && self.state.renews_lock()
     }
 }
 

@@ -5,7 +5,7 @@
 
 use keylane_source::Message;
 
-use super::Queue;
+use super::Reading;
 use crate::config::IsDecodable;
 use crate::pipeline::pull::context::StepContext;
 use crate::pipeline::shared::readable::{Readable, can_decode};
@@ -43,13 +43,11 @@ impl Newest {
     }
 }
 
-impl Queue {
+impl Reading {
     /// Checks whether the queue's newest message is decodable. Must be called about once a second.
     pub(in crate::pipeline) fn watch_newest(&mut self, cx: &StepContext<'_>) {
         let Some(is_decodable) = &cx.config.decodable else { return };
-        let has_unfinished = self.first_unfinished().is_some();
-        let Some(reading) = self.reading_mut() else { return };
-        let is_idle = !has_unfinished && reading.backlog.len() == 0;
-        reading.newest.check(&reading.epoch.readable, is_decodable, is_idle);
+        let is_idle = self.first_unfinished().is_none() && self.backlog.len() == 0;
+        self.newest.check(&self.epoch.readable, is_decodable, is_idle);
     }
 }

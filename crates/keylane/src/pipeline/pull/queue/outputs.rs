@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use keylane_source::{OutputBatch, Unsent};
 
-use super::{Queue, State};
+use super::{Queue, Reading, State};
 use crate::health::{Problem, ProblemKind};
 use crate::observer::Event;
 use crate::pipeline::pull::commit::{DeferredCommit, Next};
@@ -18,33 +18,22 @@ use crate::pipeline::shared::outputs::Buffer;
 impl Queue {
     /// Returns when the queue's lock or lease expires, if it has one.
     pub(super) fn owned_until(&self) -> Option<Instant> {
-        self.lock.held_until().or(self.lease)
+        self.lock.held_until().or(self.lease.until())
     }
 
     /// Starts to store the waiting outputs, ahead of the periodic commit.
     pub(in crate::pipeline) fn flush_outputs(&mut self, cx: &mut StepContext<'_>) {
-        if self.sending_epoch().is_some() {
+        if self.state.sending_epoch().is_some() {
             self.send_outputs(cx);
         } else if self.reading().is_some_and(|reading| reading.epoch.outputs.has_waiting()) {
             self.commit(cx);
         }
     }
 
-    /// Returns whether [`flush_outputs`](Self::flush_outputs) may have something to do.
-    pub(in crate::pipeline) fn needs_flush(&self) -> bool {
-        self.reading().is_some_and(|reading| reading.epoch.outputs.needs_flush())
-    }
-
-    /// Returns the current epoch, unless its outputs are transactional.
-    fn sending_epoch(&self) -> Option<&Epoch> {
-        let epoch = &*self.reading()?.epoch;
-        (!epoch.outputs.is_transactional()).then_some(epoch)
-    }
-
     /// Sends all waiting outputs as one batch, if the source has no transactions and this member
     /// still owns the queue.
     pub(super) fn send_outputs(&mut self, cx: &mut StepContext<'_>) {
-        let Some(epoch) = self.sending_epoch() else { return };
+        let Some(epoch) = self.state.sending_epoch() else { return };
         let deadline = self.owned_until();
         let is_owned = !epoch.phase().is_expired() && deadline.is_none_or(|until| cx.now < until);
         if !is_owned || !self.commits.sending().may_send(cx.now) || !epoch.outputs.has_waiting() {
@@ -64,12 +53,12 @@ impl Queue {
             None => {
                 // Choose first: a message's outputs are buffered before it counts as finished.
                 let next = self.choose_commit(cx)?;
-                let Some(result) = self.newest_unsent() else { return Some(next) };
+                let Some(result) = self.state.newest_unsent() else { return Some(next) };
                 self.send_outputs(cx);
                 DeferredCommit { next, result }
             }
         };
-        if self.sending_epoch()?.outputs.buffer()?.has_stored(deferred.result) {
+        if self.state.sending_epoch()?.outputs.buffer()?.has_stored(deferred.result) {
             self.may_need_commit = true; // Further messages may have finished meanwhile.
             return Some(deferred.next);
         }
@@ -77,13 +66,9 @@ impl Queue {
         None
     }
 
-    fn newest_unsent(&self) -> Option<u64> {
-        self.sending_epoch()?.outputs.buffer()?.newest_unstored()
-    }
-
     /// Returns whether outputs without a transaction wait, or are in flight.
     pub(super) fn has_unsent_outputs(&self) -> bool {
-        self.commits.sending().is_in_flight() || self.newest_unsent().is_some()
+        self.commits.sending().is_in_flight() || self.state.newest_unsent().is_some()
     }
 
     /// Handles the result of the batch in flight. What follows from it is left to
@@ -96,11 +81,11 @@ impl Queue {
     ) {
         let unsent = result.err();
         self.commits.sending_mut().handle_result(unsent.as_ref(), cx.now, &mut cx.numbers.random);
-        self.release_lock_if_committed(cx);
+        self.lock.release_if_committed(&self.commits, cx);
         let Some(Unsent { outputs, error, .. }) = unsent else {
-            return self.update_outputs(cx, |buffer| buffer.on_send_result(Vec::new()));
+            return self.state.update_outputs(cx, |buffer| buffer.on_send_result(Vec::new()));
         };
-        self.update_outputs(cx, |buffer| buffer.on_send_result(outputs));
+        self.state.update_outputs(cx, |buffer| buffer.on_send_result(outputs));
         cx.report(Event::QueueTrouble { queue: self.id, error });
         // The broker has rejected an output whose message already counts as finished. The message
         // has to be redelivered before it can fail, so restart from the committed offset.
@@ -135,6 +120,23 @@ impl Queue {
         } else {
             self.send_outputs(cx);
         }
+    }
+}
+
+impl State {
+    /// Returns whether [`flush_outputs`](Queue::flush_outputs) may have something to do.
+    pub(in crate::pipeline) fn needs_flush(&self) -> bool {
+        self.reading().is_some_and(|reading| reading.epoch.outputs.needs_flush())
+    }
+
+    /// Returns the current epoch, unless its outputs are transactional.
+    fn sending_epoch(&self) -> Option<&Epoch> {
+        let epoch = &*self.reading()?.epoch;
+        (!epoch.outputs.is_transactional()).then_some(epoch)
+    }
+
+    fn newest_unsent(&self) -> Option<u64> {
+        self.sending_epoch()?.outputs.buffer()?.newest_unstored()
     }
 
     /// Applies the result of a batch or a transaction, and requests a flush for the outputs that
@@ -172,28 +174,14 @@ impl Queue {
             buffer.detach_old();
         }
     }
+}
 
-    /// Returns a health problem if the last batch has failed, or the one in flight is older than
-    /// `after`.
-    pub(super) fn sending_problem(&self, now: Instant, after: Duration) -> Option<Problem> {
-        let (since, error) = self.commits.sending().delay()?;
-        let lasting = now.saturating_duration_since(since);
-        let what = match error {
-            _ if !self.has_unsent_outputs() => return None,
-            Some(error) => {
-                format!("{}: its commits wait for outputs that have failed: {error}", self.id)
-            }
-            None if lasting >= after => format!("{}: no response to its outputs", self.id),
-            None => return None,
-        };
-        Some(Problem::new(ProblemKind::Commits, Some(self.id), what).lasting(lasting))
-    }
-
+impl Reading {
     /// Returns a health problem if outputs cannot be written because the commit metadata has no
     /// room to cover their messages. The outputs must have waited for at least the `after`
     /// duration.
     pub(super) fn output_problem(&self, now: Instant, after: Duration) -> Option<Problem> {
-        let (messages, since) = self.reading()?.epoch.outputs.buffer()?.withheld()?;
+        let (messages, since) = self.epoch.outputs.buffer()?.withheld()?;
         let lasting = now.saturating_duration_since(since);
         if lasting < after {
             return None;
@@ -202,8 +190,8 @@ impl Queue {
             "{}: the outputs of {messages} finished messages wait, because the commit metadata has no \
              room for all unfinished keys before them (unblock or dead-letter those, or \
              raise `metadata_max` and the broker's `offset.metadata.max.bytes`)",
-            self.id
+            self.epoch.queue
         );
-        Some(Problem::new(ProblemKind::Standstill, Some(self.id), what).lasting(lasting))
+        Some(Problem::new(ProblemKind::Standstill, Some(self.epoch.queue), what).lasting(lasting))
     }
 }

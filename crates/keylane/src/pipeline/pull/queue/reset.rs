@@ -17,15 +17,15 @@ use crate::pipeline::pull::context::StepContext;
 impl Queue {
     pub(super) fn reset(&mut self, cause: ResetCause, cx: &mut StepContext<'_>) {
         self.end_scan(Verdict::Unknown, cx);
-        if self.refused_at().is_some() {
+        if self.state.refused_at().is_some() {
             self.look_up(cx); // The refused list may be gone.
         }
-        self.drop_suspended();
+        self.state.drop_suspended();
         self.begin_closing(cx);
         let Some(reading) = self.reading() else { return };
         let is_closing = matches!(self.state, State::Closing(_));
         let cause = match cause {
-            ResetCause::PastEnd { asked, begin, end, .. } if cx.config.out_of_range_is_explicit => {
+            ResetCause::PastEnd { asked, begin, end, .. } if cx.config.out_of_range.is_some() => {
                 ResetCause::out_of_range(asked, begin, end)
             }
             ResetCause::PastEnd { resume, .. } => ResetCause::truncated(resume),
@@ -49,7 +49,7 @@ impl Queue {
                 let asked = asked.min(reading.backlog_end.max(tracked));
                 let cause = ResetCause::out_of_range(asked, begin, end);
                 cx.report(Event::Reset { queue: self.id, cause });
-                match (cx.config.out_of_range, &mut self.state) {
+                match (cx.config.out_of_range.unwrap_or_default(), &mut self.state) {
                     (OutOfRange::Earliest, _) => self.skip_gap(begin, cx),
                     (OutOfRange::Latest, _) => self.skip_gap(end, cx),
                     (OutOfRange::Fail, State::Reading(reading)) => {
@@ -120,8 +120,8 @@ impl Queue {
 
     fn restart(&mut self, cause: ResetCause, cx: &mut StepContext<'_>) {
         cx.report(Event::Reset { queue: self.id, cause: cause.clone() });
-        let watermark = self.watermark();
-        let mut ahead = self.finished_ahead(watermark, cx.config);
+        let watermark = self.state.watermark();
+        let mut ahead = self.state.finished_ahead(&self.commits, watermark, cx.config);
         let watermark = watermark.map(Position::from);
         let Some(reading) = self.reading() else { return };
         let ended = Arc::clone(&reading.epoch);
@@ -130,21 +130,22 @@ impl Queue {
         // written.
         let mut kept_below = Position::ZERO;
         match cause {
-            ResetCause::OutOfRange { asked, begin, end, .. } => match self.policy(asked, begin, cx)
-            {
-                OutOfRange::Earliest if asked < begin => {
-                    self.begin_with(SeekTo::Position(begin), None, ahead.clone(), cx);
-                    kept_below = end;
+            ResetCause::OutOfRange { asked, begin, end, .. } => {
+                match policy(self.seek_target, asked, begin, cx) {
+                    OutOfRange::Earliest if asked < begin => {
+                        self.begin_with(SeekTo::Position(begin), None, ahead.clone(), cx);
+                        kept_below = end;
+                    }
+                    OutOfRange::Earliest => self.begin(SeekTo::Position(begin), None, cx),
+                    OutOfRange::Latest => {
+                        self.begin(SeekTo::Position(end), None, cx);
+                        kept_below = end;
+                    }
+                    OutOfRange::Fail => {
+                        self.fail(out_of_range(self.id, asked, begin, end), is_busy, cx)
+                    }
                 }
-                OutOfRange::Earliest => self.begin(SeekTo::Position(begin), None, cx),
-                OutOfRange::Latest => {
-                    self.begin(SeekTo::Position(end), None, cx);
-                    kept_below = end;
-                }
-                OutOfRange::Fail => {
-                    self.fail(out_of_range(self.id, asked, begin, end), is_busy, cx)
-                }
-            },
+            }
             ResetCause::Moved { to, .. } => self.begin(SeekTo::Position(to), Some(to.into()), cx),
             ResetCause::Truncated { to, .. } => {
                 let from = watermark.map_or(to, |watermark| to.min(watermark));
@@ -167,17 +168,10 @@ impl Queue {
         }
     }
 
-    /// Returns the out-of-range policy to apply. A seek to deleted records requests a replay, so it
-    /// starts at the earliest offset instead of skipping ahead or failing the queue.
-    fn policy(&self, asked: Position, begin: Position, cx: &StepContext<'_>) -> OutOfRange {
-        let is_replay = asked < begin && self.seek_target == Some(SeekTo::Position(asked));
-        if is_replay { OutOfRange::Earliest } else { cx.config.out_of_range }
-    }
-
     /// Starts again at the group's committed offset. The epoch must have ended.
     pub(super) fn restart_from_commit(&mut self, cx: &mut StepContext<'_>) {
         self.last_progress = EpochProgress { watermark: None, ..self.progress() };
-        self.start(WaitsFor::CommittedOffset, Some(cx.now), cx.now);
+        self.state.start(WaitsFor::CommittedOffset, Some(cx.now), cx.now);
         cx.source.pause(self.id);
     }
 }
@@ -186,4 +180,16 @@ fn out_of_range(queue: QueueId, asked: Position, begin: Position, end: Position)
     SourceError::fatal(format!(
         "{queue}: position {asked} is out of range, the broker has {begin} to {end}"
     ))
+}
+
+/// Returns the out-of-range policy to apply. A seek to deleted records requests a replay, so it
+/// starts at the earliest offset instead of skipping ahead or failing the queue.
+fn policy(
+    seek_target: Option<SeekTo>,
+    asked: Position,
+    begin: Position,
+    cx: &StepContext<'_>,
+) -> OutOfRange {
+    let is_replay = asked < begin && seek_target == Some(SeekTo::Position(asked));
+    if is_replay { OutOfRange::Earliest } else { cx.config.out_of_range.unwrap_or_default() }
 }

@@ -4,11 +4,12 @@
 //! A blocked message is safe only while the broker has it. After retention has deleted the message,
 //! a restart or a rebalance loses that message and the unfinished messages behind it.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use keylane_source::{Message, Offset, Position, QueueId};
 
-use super::Queue;
+use super::Reading;
+use super::end::QueueEnd;
 use crate::pipeline::pull::context::StepContext;
 
 /// A message that is unfinished for this long is looked up in its shard, to get its timestamp.
@@ -94,34 +95,39 @@ fn is_near_start(offset: u64, begin: u64, end: u64) -> bool {
     begin > 0 && offset <= begin + end.saturating_sub(begin) / AT_RISK_DIVISOR
 }
 
-impl Queue {
+impl Reading {
     /// Updates what is known about the oldest unfinished message. To be called about once a second.
-    pub(in crate::pipeline) fn watch_oldest(&mut self, cx: &StepContext<'_>) {
+    pub(in crate::pipeline) fn watch_oldest(
+        &mut self,
+        paused_at: Option<Instant>,
+        end: &QueueEnd,
+        cx: &StepContext<'_>,
+    ) {
         let blocked_after = BLOCKED_AFTER.min(cx.config.stall_after);
-        let paused_for = self.paused_at.map(|at| cx.now.saturating_duration_since(at));
-        let (id, slot, ends) = (self.id, self.slot, self.ends);
+        let paused_for = paused_at.map(|at| cx.now.saturating_duration_since(at));
         let first = self.first_unfinished();
-        let Some(reading) = self.reading_mut() else { return };
-        let (offset, waited) = match (&first, reading.backlog.as_slice().first()) {
+        let (offset, waited) = match (&first, self.backlog.as_slice().first()) {
             (Some(first), _) => (
                 first.message.offset,
                 cx.now.saturating_duration_since(first.message.registered_at),
             ),
             (None, Some(message)) => (message.offset(), paused_for.unwrap_or_default()),
-            (None, None) => return reading.oldest.clear_risk(),
+            (None, None) => return self.oldest.clear_risk(),
         };
-        let oldest = &mut reading.oldest;
+        let oldest = &mut self.oldest;
         let is_known = oldest.found.is_some_and(|(known, _)| known == offset);
         if let Some(first) = first.filter(|_| !is_known && waited >= LOOK_UP_AFTER) {
-            let shard = cx.order.shard_of(slot, first.message.outbox);
+            let shard = cx.order.shard_of(self.epoch.slot, first.message.outbox);
             let found = cx.shards.find(shard, first.epoch, offset);
             oldest.found = found.map(|(_, found)| (offset, found.timestamp_ms));
         }
         if waited < blocked_after {
             oldest.clear_risk();
-        } else if let Some((begin, ends)) = cx.source.queue_info(id).begin.zip(ends) {
+        } else if let Some((begin, end)) =
+            cx.source.queue_info(self.epoch.queue).begin.zip(end.latest())
+        {
             let age = oldest.age(Some(offset), cx.shared.clock.unix()).unwrap_or_default();
-            oldest.assess(offset, age.max(waited), begin, ends.latest());
+            oldest.assess(offset, age.max(waited), begin, end);
         } else {
             oldest.risk = None;
         }

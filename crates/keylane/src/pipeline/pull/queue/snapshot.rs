@@ -7,10 +7,10 @@ use std::cell::LazyCell;
 
 use keylane_source::Watermark;
 
-use super::{EpochProgress, Queue, Reading};
+use super::{EpochProgress, Queue, Reading, State};
 use crate::config::Config;
 use crate::pipeline::execute::shards::Shards;
-use crate::pipeline::pull::commit::{Ahead, Choice, Commits, Redelivered, Snapshot};
+use crate::pipeline::pull::commit::{Ahead, Choice, Commits, MetadataRoom, Redelivered, Snapshot};
 use crate::pipeline::pull::context::StepContext;
 use crate::pipeline::shard::Census;
 
@@ -19,55 +19,12 @@ use crate::pipeline::shard::Census;
 const CENSUS_DEPTH: usize = 64;
 
 impl Queue {
-    /// Calls `read` with a snapshot of the epoch's progress. Returns `None` if the queue has no
-    /// watermark.
-    pub(super) fn with_snapshot<T>(
-        &mut self,
-        shards: &Shards,
-        is_stopping: bool,
-        read: impl FnOnce(&Commits, &Snapshot<'_>) -> Option<T>,
-    ) -> Option<T> {
-        let watermark = self.watermark()?;
-        let reading = self.reading()?;
-        // Scan for the unfinished keys only on demand: the scan locks every shard, and most commits
-        // do not need it.
-        let fresh = LazyCell::new(|| reading.take_census(shards, CENSUS_DEPTH));
-        let snapshot = Snapshot {
-            watermark,
-            start: reading.start,
-            is_ending: is_stopping || !reading.epoch.is_open(),
-            tracker: reading.tracker.as_ref()?,
-            epoch: &reading.epoch,
-            inherited: &reading.inherited,
-            census: &|| fresh.as_ref().or(reading.census.as_ref()),
-        };
-        read(&self.commits, &snapshot)
-    }
-
     /// Chooses a commit for all finished messages, or returns `None` if no commit is safe now.
     pub(super) fn choose(&mut self, cx: &StepContext<'_>) -> Option<Choice> {
         let room = self.metadata_room(cx);
-        self.with_snapshot(cx.shards, cx.is_stopping, |commits, it| {
-            commits.choose(it, room, cx.config)
+        self.state.reading_mut()?.with_snapshot(cx.shards, cx.is_stopping, |snapshot| {
+            self.commits.choose(snapshot, room, cx.config)
         })
-    }
-
-    /// Returns all messages known to be finished above the watermark, for this consumer's next
-    /// epoch.
-    pub(super) fn finished_ahead(&self, watermark: Option<Watermark>, config: &Config) -> Ahead {
-        let Some(Reading { tracker, inherited, .. }) = self.reading() else {
-            return Ahead::default();
-        };
-        self.commits.finished_ahead(inherited, tracker.as_ref().zip(watermark), config)
-    }
-
-    /// Records the unfinished keys for the epoch's last commits, before the shards drop its
-    /// messages.
-    pub(super) fn keep_census(&mut self, shards: &Shards, config: &Config) {
-        let is_used = self.commits.lists_keys(config);
-        if let Some(reading) = self.reading_mut().filter(|it| is_used && it.unfinished() > 0) {
-            reading.census = reading.take_census(shards, usize::MAX).or(reading.census.take());
-        }
     }
 
     /// Extends the span by no longer counting the messages that commit metadata can cover. This
@@ -94,15 +51,84 @@ impl Queue {
     /// less. This affects two kinds of metadata. Metadata by tenant cannot list offsets above its
     /// frontier. Metadata from a previous `order_by` function is replaced only as a whole.
     pub(in crate::pipeline) fn needs_whole_census(&self, config: &Config) -> bool {
-        self.has_epoch()
+        self.reading().is_some()
             && (config.tenant_version(self.id).is_some() || self.commits.has_former_keys(config))
+    }
+
+    /// Counts the finished messages that the stored commit does not cover.
+    pub(super) fn redelivered(&mut self, shards: &Shards, config: &Config) -> Redelivered {
+        let count = |snapshot: &Snapshot<'_>| Some(self.commits.redelivered(snapshot, config));
+        let reading = self.state.reading_mut();
+        let counted = reading.and_then(|reading| reading.with_snapshot(shards, true, count));
+        counted.unwrap_or_else(|| {
+            // The epoch has already been dropped, so estimate from its final progress.
+            let EpochProgress { watermark, finished_above, .. } = self.progress();
+            let committed = self.commits.committer().acknowledged().map_or(u64::MAX, |it| it.get());
+            let messages = watermark.map(|it| finished_above + it.get().saturating_sub(committed));
+            Redelivered::at_most(messages.unwrap_or(0))
+        })
+    }
+}
+
+impl State {
+    /// Returns all messages known to be finished above the watermark, for this consumer's next
+    /// epoch.
+    pub(super) fn finished_ahead(
+        &self,
+        commits: &Commits,
+        watermark: Option<Watermark>,
+        config: &Config,
+    ) -> Ahead {
+        let Some(Reading { tracker, inherited, .. }) = self.reading() else {
+            return Ahead::default();
+        };
+        commits.finished_ahead(inherited, tracker.as_ref().zip(watermark), config)
+    }
+
+    /// Records the unfinished keys for the epoch's last commits, before the shards drop its
+    /// messages.
+    pub(super) fn keep_census(&mut self, commits: &Commits, shards: &Shards, config: &Config) {
+        let is_used = commits.lists_keys(config);
+        if let Some(reading) = self.reading_mut().filter(|it| is_used && it.unfinished() > 0) {
+            reading.census = reading.take_census(shards, usize::MAX).or(reading.census.take());
+        }
+    }
+}
+
+impl Reading {
+    /// Calls `read` with a snapshot of the epoch's progress. Returns `None` if the queue has no
+    /// watermark.
+    pub(super) fn with_snapshot<T>(
+        &mut self,
+        shards: &Shards,
+        is_stopping: bool,
+        read: impl FnOnce(&Snapshot<'_>) -> Option<T>,
+    ) -> Option<T> {
+        let watermark = self.watermark()?;
+        // Scan for the unfinished keys only on demand: the scan locks every shard, and most commits
+        // do not need it.
+        let fresh = LazyCell::new(|| self.take_census(shards, CENSUS_DEPTH));
+        let snapshot = Snapshot {
+            watermark,
+            start: self.start,
+            is_ending: is_stopping || !self.epoch.is_open(),
+            tracker: self.tracker.as_ref()?,
+            epoch: &self.epoch,
+            inherited: &self.inherited,
+            census: &|| fresh.as_ref().or(self.census.as_ref()),
+        };
+        read(&snapshot)
     }
 
     /// Returns whether commit metadata already covers the finished messages. In that case levelling
     /// (finishing the gaps below those messages) would prevent no redelivery.
-    pub(super) fn is_covered(&mut self, cx: &StepContext<'_>) -> bool {
-        let room = self.metadata_room(cx);
-        let is_covered = |commits: &Commits, snapshot: &Snapshot<'_>| {
+    pub(super) fn is_covered(
+        &mut self,
+        commits: &Commits,
+        room: MetadataRoom,
+        cx: &StepContext<'_>,
+    ) -> bool {
+        let is_covered = |snapshot: &Snapshot<'_>| {
             let choice = commits.choose(snapshot, room, cx.config)?;
             // The metadata must reach the ceiling, because running calls may still finish any
             // message below it.
@@ -117,21 +143,6 @@ impl Queue {
         room.whole > 0 && self.with_snapshot(cx.shards, true, is_covered).unwrap_or(false)
     }
 
-    /// Counts the finished messages that the stored commit does not cover.
-    pub(super) fn redelivered(&mut self, shards: &Shards, config: &Config) -> Redelivered {
-        let counted =
-            self.with_snapshot(shards, true, |it, snapshot| Some(it.redelivered(snapshot, config)));
-        counted.unwrap_or_else(|| {
-            // The epoch has already been dropped, so estimate from its final progress.
-            let EpochProgress { watermark, finished_above, .. } = self.progress();
-            let committed = self.commits.committer().acknowledged().map_or(u64::MAX, |it| it.get());
-            let messages = watermark.map(|it| finished_above + it.get().saturating_sub(committed));
-            Redelivered::at_most(messages.unwrap_or(0))
-        })
-    }
-}
-
-impl Reading {
     /// Scans the shards for unfinished keys. Returns `None` once the epoch has ended, because
     /// shards may have dropped unfinished messages.
     fn take_census(&self, shards: &Shards, depth: usize) -> Option<Census> {

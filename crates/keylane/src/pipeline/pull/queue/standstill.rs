@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Queue, Reading, State};
-use crate::observer::Event;
+use super::{Queue, Reading};
 use crate::pipeline::pull::backpressure::{Blocked, Stopped};
 use crate::pipeline::pull::context::StepContext;
 use crate::pipeline::pull::tracker::Tracker;
@@ -11,21 +10,10 @@ use crate::pipeline::shard::Sweep;
 use crate::report::ShownKey;
 
 impl Queue {
-    /// Reports a queue that has been waiting to start for longer than `stall_after`.
-    pub(in crate::pipeline) fn watch_start(&mut self, cx: &StepContext<'_>) {
-        let State::Starting(starting) = &mut self.state else { return };
-        let (after, waits_for) = (cx.config.stall_after, starting.waits_for.description());
-        if starting.condition.lasting(cx.now) >= after
-            && let Some(waiting) = starting.condition.take_report(cx.now, after)
-        {
-            cx.report(Event::NotRead { queue: self.id, waits_for, waiting });
-        }
-    }
-
     /// Checks whether a queue with a backlog is in a standstill, which means that its first
     /// unfinished message does not change. Called once per `tick`.
     pub(in crate::pipeline) fn watch_backlog(&mut self, tick: Duration, cx: &StepContext<'_>) {
-        let (queue, end) = (self.id, self.end);
+        let (queue, end) = (self.id, self.end.reported());
         let (slot, waits_for_mark) = (self.slot, self.waits_for_mark());
         let Some(reading) = self.reading_mut().filter(|_| !waits_for_mark) else { return };
         let first = reading.tracker.as_ref().and_then(Tracker::first_unfinished);
@@ -60,7 +48,8 @@ impl Queue {
 
     /// Checks for head-of-line blocking, after a sweep that has found an idle worker.
     pub(in crate::pipeline) fn watch_keys(&mut self, sweep: &Sweep, cx: &StepContext<'_>) {
-        let (queue, end, waits) = (self.id, self.end, self.has_budget() && self.has_backlog());
+        let (queue, end, waits) =
+            (self.id, self.end.reported(), self.state.has_budget() && self.has_backlog());
         let Some(Reading { tracker, account, epoch, .. }) = self.reading_mut().filter(|_| waits)
         else {
             return;

@@ -1,8 +1,8 @@
 //! What an assigned queue waits for before its epoch, and how it takes over the group's commit.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use keylane_source::{Fetch, SeekTo, SourceError, Watermark};
+use keylane_source::{Fetch, QueueId, SeekTo, SourceError, Watermark};
 
 use self::refusal::{Refusal, has_exactly_once_outputs};
 use self::scan::Scan;
@@ -10,9 +10,9 @@ use super::carry::Suspended;
 use super::{Queue, State};
 use crate::observer::Event;
 use crate::pipeline::pull::commit::{Ahead, Takeover};
-use crate::pipeline::pull::condition::Condition;
 use crate::pipeline::pull::context::StepContext;
 use crate::pipeline::pull::crashes::mark::split;
+use crate::pipeline::shard::retry::INTERNAL_RETRY_POLICY;
 
 mod refusal;
 mod scan;
@@ -25,8 +25,8 @@ pub(crate) struct Starting {
     pub(super) retry_at: Option<Instant>,
     pub(super) failures: u32,
     pub(super) last_error: Option<SourceError>,
-    /// When the wait began, and when it is next reported.
-    pub(super) condition: Condition,
+    /// When the wait began.
+    pub(super) since: Instant,
     /// The epoch that an expired lease has suspended. Only set while the queue waits for its lease.
     pub(super) suspended: Option<Box<Suspended>>,
     /// Only set while the queue waits for [`WaitsFor::Verification`].
@@ -50,24 +50,45 @@ pub(super) enum WaitsFor {
     Operator,
 }
 
-impl Queue {
+impl Starting {
+    /// Records that the lookup of the committed offset has failed, and schedules the next one.
+    pub(super) fn record_failure(
+        &mut self,
+        queue: QueueId,
+        error: SourceError,
+        cx: &mut StepContext<'_>,
+    ) {
+        let failures = self.failures.saturating_add(1);
+        let again_in = INTERNAL_RETRY_POLICY.delay(failures, &mut cx.numbers.random);
+        self.waits_for = WaitsFor::CommittedOffset;
+        self.failures = failures;
+        self.retry_at = Some(cx.now + again_in);
+        self.last_error = Some(error.clone());
+        cx.report(Event::LookUpFailed { queue, error, failures, again_in });
+    }
+}
+
+impl State {
+    /// Begins or continues the wait before an epoch.
     pub(super) fn start(&mut self, waits_for: WaitsFor, retry_at: Option<Instant>, now: Instant) {
-        let condition = match &self.state {
-            State::Starting(starting) => starting.condition,
-            _ => Condition::new(now, Duration::ZERO),
+        let since = match self {
+            Self::Starting(starting) => starting.since,
+            _ => now,
         };
-        self.state = State::Starting(Starting {
+        *self = Self::Starting(Starting {
             waits_for,
             retry_at,
             failures: 0,
             last_error: None,
-            condition,
+            since,
             suspended: None,
             scan: None,
             refusal: None,
         });
     }
+}
 
+impl Queue {
     /// Continues a starting queue whose timer has expired, and which has its lock if it needs one.
     pub(super) fn continue_start(&mut self, cx: &mut StepContext<'_>) {
         let State::Starting(starting) = &self.state else { return };
@@ -81,7 +102,7 @@ impl Queue {
     }
 
     pub(super) fn dispatch_fetch(&mut self, fetch: Fetch, cx: &mut StepContext<'_>) {
-        match self.scan_mut() {
+        match self.state.scan_mut() {
             Some(_) => self.scan_fetch(fetch, cx),
             None => self.handle_fetch(fetch, cx),
         }
@@ -125,7 +146,7 @@ impl Queue {
                 (Ahead::default(), None)
             }
         };
-        self.inherit_mark(&metadata, cx);
+        self.crashes.inherit(&metadata, cx);
         self.commits.begin_from(Some(watermark), metadata);
         self.open_epoch(SeekTo::Position(watermark.into()), ahead, cx);
         if let Some(reading) = self.reading_mut() {

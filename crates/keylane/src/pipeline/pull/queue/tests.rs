@@ -12,6 +12,7 @@ use keylane_source::{
 
 use super::*;
 use crate::config::{Config, OrderBy};
+use crate::config::{OutOfRange, Setting};
 use crate::listener::{IntoListener, listen};
 use crate::outcome::Outcome;
 use crate::pipeline::execute::shards::Shards;
@@ -183,8 +184,12 @@ struct Rig {
 
 impl Rig {
     fn new(config: Config, has_locks: bool) -> Self {
-        let config =
-            Config { shards: 1, in_flight_max: 100, in_flight_bytes_max: 1 << 20, ..config };
+        let config = Config {
+            shards: 1,
+            in_flight_max: Setting::Default(100),
+            in_flight_bytes_max: 1 << 20,
+            ..config
+        };
         let listener = listen::each(|_: &Message, _| Ok(Outcome::Done));
         let factory = listener.into_factory().expect("no executor is needed");
         let flow = factory.flow_control(&config, &SourceWaker::noop());
@@ -237,7 +242,7 @@ impl Rig {
         self.now += time;
         self.step(|queue, cx| {
             if queue.tick(cx) {
-                queue.record_lock_request(LockTag(7), 30 * SECOND, cx.now);
+                queue.lock.record_request(LockTag(7), 30 * SECOND, cx.now);
             }
         })
     }
@@ -288,7 +293,7 @@ fn a_queue_is_read_from_its_committed_offset_and_released_once_its_commit_is_sto
     assert_eq!(commit.tag, CommitTag(1));
     rig.step(|queue, cx| queue.handle_commit_result(&commit, Ok(()), cx));
     assert_eq!(rig.tick(Duration::ZERO), ["release"]);
-    assert!(rig.queue.is_gone());
+    assert!(rig.queue.state.is_gone());
 }
 
 #[test]
@@ -362,7 +367,7 @@ fn what_was_reported_before_a_seek_does_not_belong_to_the_new_epoch() {
         queue.handle(SourceEvent::reset(queue.id, out_of_range), cx);
     });
     assert_eq!(asked, ["seek Position(Position(7))", "resume"]);
-    assert_eq!((rig.counters.pulled, rig.queue.watermark()), (0, Some(watermark(7))));
+    assert_eq!((rig.counters.pulled, rig.queue.state.watermark()), (0, Some(watermark(7))));
 }
 
 /// Returns a queue that has read up to offset 9, with one output each for messages 7 and 8.
@@ -502,8 +507,8 @@ fn outputs_below_a_truncation_are_stored_exactly_once() {
 
 #[test]
 fn a_position_past_the_end_follows_the_policy_only_if_the_user_chose_one() {
-    for (out_of_range_is_explicit, to) in [(false, 4), (true, 0)] {
-        let mut rig = Rig::new(Config { out_of_range_is_explicit, ..Config::default() }, false);
+    for (out_of_range, to) in [(None, 4), (Some(OutOfRange::Earliest), 0)] {
+        let mut rig = Rig::new(Config { out_of_range, ..Config::default() }, false);
         rig.assign(Committed::at(watermark(7)));
         let [asked, begin, end, resume] = [7, 0, 5, 4].map(|n| Position::from(watermark(n)));
         let cause = ResetCause::past_end(asked, begin, end, resume);
@@ -524,7 +529,7 @@ fn a_queue_whose_lease_has_expired_restarts_once_its_commit_has_a_result() {
     assert!(epoch.admits(rig.now));
     rig.fetch(9);
     assert_eq!(rig.step(Queue::commit), ["commit 9"]);
-    assert_eq!(rig.queue.lease_due(), Some(rig.now + SECOND));
+    assert_eq!(rig.queue.lease.next_due(&rig.queue.state), Some(rig.now + SECOND));
     assert_eq!(rig.tick(SECOND), ["pause"]);
     assert_eq!(epoch.phase(), Phase::Expired);
     rig.handle(SourceEvent::lease(queue, rig.now + 5 * SECOND));
@@ -555,6 +560,6 @@ fn a_split_commit_does_not_continue_once_the_loss_of_its_queue_is_known() {
     rig.source.commit_bytes_max = Some(5);
     assert_eq!(rig.step(|queue, cx| queue.commit(cx)), ["commit 8 with 7"]);
     let commit = rig.source.last_commit.take().expect("it was sent");
-    rig.queue.abandon_split();
+    rig.queue.commits.abandon_split();
     assert_eq!(rig.step(|queue, cx| queue.handle_commit_result(&commit, Ok(()), cx)), [""; 0]);
 }

@@ -11,63 +11,53 @@ use std::time::Instant;
 
 use keylane_source::Offset;
 
-use super::{Queue, State};
-use crate::health::{Problem, ProblemKind};
+use super::Reading;
+use crate::health::ProblemKind;
 use crate::observer::{Event, LONG_HOLD};
-use crate::pipeline::pull::condition::Condition;
 use crate::pipeline::pull::context::StepContext;
-use crate::report::HoldingState;
+use crate::pipeline::pull::finding::{Finding, Subject};
+use crate::report::{HoldingState, ShownKey};
 
 /// Tracks a watermark that is not advancing.
 #[derive(Debug)]
 pub(super) struct Uncommitted {
     offset: Offset,
-    condition: Condition,
-    /// The event to report. `None` unless the message at the watermark is waiting for a `Commit`.
-    event: Option<Event>,
+    since: Instant,
+    /// The key of the message at the watermark. `None` unless it is overdue for a `Commit`.
+    key: Option<ShownKey>,
 }
 
-impl Queue {
+impl Reading {
     pub(in crate::pipeline) fn watch_uncommitted(&mut self, cx: &StepContext<'_>) {
-        let State::Reading(reading) = &mut self.state else { return };
-        let first = reading.tracker.as_ref().and_then(|tracker| tracker.first_unfinished());
-        let Some(first) = first else {
-            reading.uncommitted = None;
+        let Self { tracker: Some(tracker), epoch, uncommitted, .. } = self else { return };
+        let Some(first) = tracker.first_unfinished().filter(|_| epoch.is_open()) else {
+            *uncommitted = None;
             return;
         };
-        let (offset, after) = (first.offset, cx.config.stall_after);
-        reading.uncommitted.take_if(|watched| watched.offset != offset);
-        let condition = Condition::new(cx.now, after.min(LONG_HOLD));
-        let watched =
-            reading.uncommitted.get_or_insert(Uncommitted { offset, condition, event: None });
-        let lasting = watched.condition.lasting(cx.now);
-        let is_overtaken = || {
-            let tracker = reading.tracker.as_ref();
-            tracker.is_some_and(|tracker| !tracker.finished_runs(offset.get(), 1, 0).is_empty())
-        };
+        let offset = first.offset;
+        let after = cx.config.stall_after;
+        uncommitted.take_if(|watched| watched.offset != offset);
+        let watched = uncommitted.get_or_insert(Uncommitted { offset, since: cx.now, key: None });
+        let lasting = cx.now.saturating_duration_since(watched.since);
+        let is_overtaken = || !tracker.finished_runs(offset.get(), 1, 0).is_empty();
         let never_commits = cx.counters.finished == 0 && lasting >= after;
-        if lasting < after.min(LONG_HOLD) || !(never_commits || is_overtaken()) {
-            watched.event = None;
-            return;
-        }
-        let Some(lasting) = watched.condition.take_report(cx.now, after) else { return };
-        let shard = cx.order.shard_of(self.slot, first.outbox);
-        let found = cx.shards.find(shard, reading.epoch.number, offset).map(|(_, found)| found);
-        watched.event =
-            found.filter(|found| found.state == HoldingState::Uncommitted).map(|found| {
-                Event::Uncommitted { queue: self.id, offset, key: found.routing_key, lasting }
-            });
-        if let Some(event) = &watched.event {
-            cx.report(event.clone());
+        let is_overdue = lasting >= after.min(LONG_HOLD) && (never_commits || is_overtaken());
+        if !is_overdue || cx.shards.kept(epoch.number) == 0 {
+            watched.key = None;
+        } else if watched.key.is_none() {
+            let shard = cx.order.shard_of(epoch.slot, first.outbox);
+            let found = cx.shards.find(shard, epoch.number, offset).map(|(_, found)| found);
+            let found = found.filter(|found| found.state == HoldingState::Uncommitted);
+            watched.key = found.map(|found| found.routing_key);
         }
     }
 
-    pub(super) fn uncommitted_problem(&self, now: Instant) -> Option<Problem> {
-        let Uncommitted { condition, event, .. } = self.reading()?.uncommitted.as_ref()?;
-        let what = event.as_ref()?.to_string();
-        Some(
-            Problem::new(ProblemKind::Standstill, Some(self.id), what)
-                .lasting(condition.lasting(now)),
-        )
+    pub(super) fn uncommitted_finding(&self, now: Instant) -> Option<Finding> {
+        let Uncommitted { offset, since, key } = self.uncommitted.as_ref()?;
+        let queue = self.epoch.queue;
+        let lasting = now.saturating_duration_since(*since);
+        let event = Event::Uncommitted { queue, offset: *offset, key: key.clone()?, lasting };
+        let subject = Subject::Uncommitted(queue, *offset);
+        Some(Finding::new(subject, ProblemKind::Standstill, Some(queue), event))
     }
 }

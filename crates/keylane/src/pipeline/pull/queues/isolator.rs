@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use super::Queues;
 use crate::pipeline::pull::context::StepContext;
 use crate::pipeline::pull::crashes::evidence::{
-    Evidence, IsolationStep, LONG_CALL, TrialConditions, Witness,
+    CrashRecord, IsolationStep, LONG_CALL, OtherCalls, TrialConditions,
 };
 use crate::pipeline::pull::crashes::floor::{Floor, Holder};
 use crate::pipeline::pull::crashes::pause::{IDLE_JITTER, IDLE_MAX, Pause, Waiting};
@@ -80,13 +80,14 @@ impl Isolator {
         let slots: Vec<_> = queues.isolating.iter().collect();
         slots.iter().for_each(|&slot| queues.all[slot].review_calls(held, cx));
         let has_calls = |&&slot: &&usize| {
-            let (evidence, turnstile) = (queues.all[slot].evidence(), queues.all[slot].turnstile());
-            evidence.is_some_and(Evidence::has_calls)
+            let (evidence, turnstile) =
+                (queues.all[slot].crashes.record(), queues.all[slot].state.turnstile());
+            evidence.is_some_and(CrashRecord::has_calls)
                 || turnstile.is_some_and(|it| !it.requests(1).is_empty())
         };
         let active = slots.iter().filter(has_calls).count();
-        let witness = self.witness(queues, &slots, active, cx);
-        self.run_suspects(queues, &slots, witness, cx);
+        let other_calls = self.other_calls(queues, &slots, active, cx);
+        self.run_suspects(queues, &slots, other_calls, cx);
         let holds = self.pause.is_on();
         let all = (holds || held).then(|| (0..queues.all.len()).collect());
         for &slot in all.as_ref().unwrap_or(&slots) {
@@ -110,7 +111,9 @@ impl Isolator {
             let queue = &queues.all[slot];
             let wait = match queue.is_mark_pending() {
                 true => Some(POLL_INTERVALS.1),
-                false => queue.evidence().and_then(|evidence| evidence.next_check_delay(cx.now)),
+                false => {
+                    queue.crashes.record().and_then(|evidence| evidence.next_check_delay(cx.now))
+                }
             };
             wait.into_iter().for_each(|wait| self.wake_in(wait, cx.now));
         }
@@ -122,15 +125,15 @@ impl Isolator {
 
     /// Determines whether other messages show that the listener works. `active` counts the queues
     /// under crash isolation whose calls are running or waiting for permission.
-    fn witness(
+    fn other_calls(
         &mut self,
         queues: &Queues,
         slots: &[usize],
         active: usize,
         cx: &StepContext<'_>,
-    ) -> Witness {
+    ) -> OtherCalls {
         let has_suspects =
-            |&slot: &usize| queues.all[slot].evidence().is_some_and(|it| it.suspects() > 0);
+            |&slot: &usize| queues.all[slot].crashes.record().is_some_and(|it| it.suspects() > 0);
         if !self.has_success && (active > 0 || slots.iter().any(has_suspects)) {
             for cell in cx.shards.iter() {
                 let shard = cell.shard.lock();
@@ -138,17 +141,17 @@ impl Isolator {
                 self.has_result |= !shard.stats().call_us.is_empty();
             }
         }
-        let mut turnstiles = queues.all.iter().filter_map(|queue| queue.turnstile());
+        let mut turnstiles = queues.all.iter().filter_map(|queue| queue.state.turnstile());
         if self.has_success {
-            Witness::Succeeded
+            OtherCalls::Succeeded
         } else if active > 0
             || !slots.iter().any(has_suspects)
             || turnstiles.any(|it| !it.requests(1).is_empty())
             || has_running(cx.config.stall_after, cx)
         {
-            if self.has_result { Witness::Failing } else { Witness::Pending }
+            if self.has_result { OtherCalls::Failing } else { OtherCalls::Pending }
         } else {
-            Witness::None
+            OtherCalls::None
         }
     }
 
@@ -158,7 +161,7 @@ impl Isolator {
         &mut self,
         queues: &mut Queues,
         slots: &[usize],
-        witness: Witness,
+        other_calls: OtherCalls,
         cx: &mut StepContext<'_>,
     ) {
         let now = cx.now;
@@ -171,9 +174,9 @@ impl Isolator {
             self.pause.renew();
         }
         let circumstances = TrialConditions {
-            witness,
+            other_calls,
             mean_call: if waiting.accused > 0 { mean_call(cx) } else { Duration::ZERO },
-            runs_suspect: evidence_of(queues, slots).any(Evidence::runs_suspect),
+            runs_suspect: evidence_of(queues, slots).any(CrashRecord::runs_suspect),
             is_at_barrier: false,
             now,
         };
@@ -207,7 +210,7 @@ impl Isolator {
         if !is_ready || !has_floor || self.engaged_slot.is_some_and(|engaged| engaged != slot) {
             return;
         }
-        let Some(evidence) = queues.all[slot].evidence_mut() else { return };
+        let Some(evidence) = queues.all[slot].crashes.record_mut() else { return };
         if need != IsolationStep::Call {
             self.engaged_slot = Some(slot);
         }
@@ -217,7 +220,7 @@ impl Isolator {
             evidence.set_idle(true);
             self.idles_until = Some(now + idle_time.min(share));
         } else {
-            evidence.begin_solo_run((need, offset), witness, now);
+            evidence.begin_solo_run((need, offset), other_calls, now);
             self.current = Some((slot, need, share));
         }
     }
@@ -226,7 +229,7 @@ impl Isolator {
     /// as running alone.
     fn is_running_alone(&mut self, queues: &mut Queues, waiting: Waiting, now: Instant) -> bool {
         let Some((slot, need, share)) = self.current else { return false };
-        if let Some(evidence) = queues.all[slot].evidence_mut()
+        if let Some(evidence) = queues.all[slot].crashes.record_mut()
             && let Some(lasting) = evidence.solo_run_duration(now)
         {
             // The message's time limit starts only when the message is allowed to run. That
@@ -259,9 +262,9 @@ impl Isolator {
             return true;
         }
         self.idles_until = None;
-        queues.all[engaged].evidence_mut().into_iter().for_each(|it| it.set_idle(false));
+        queues.all[engaged].crashes.record_mut().into_iter().for_each(|it| it.set_idle(false));
         for &slot in slots.iter().filter(|_| is_needed) {
-            queues.all[slot].evidence_mut().into_iter().for_each(Evidence::allow_trials);
+            queues.all[slot].crashes.record_mut().into_iter().for_each(CrashRecord::allow_trials);
         }
         false
     }
@@ -301,19 +304,27 @@ impl Isolator {
                 return None; // Recorded calls are polled, so another round follows.
             }
             // The loop terminates, because a message whose call is recorded is not chosen again.
-            queues.all[slot].evidence_mut()?.record_call(offset, circumstances.witness, cx.now);
+            queues.all[slot].crashes.record_mut()?.record_call(
+                offset,
+                circumstances.other_calls,
+                cx.now,
+            );
         }
     }
 }
 
-fn evidence_of<'a>(queues: &'a Queues, slots: &'a [usize]) -> impl Iterator<Item = &'a Evidence> {
-    slots.iter().filter_map(|&slot| queues.all[slot].evidence())
+fn evidence_of<'a>(
+    queues: &'a Queues,
+    slots: &'a [usize],
+) -> impl Iterator<Item = &'a CrashRecord> {
+    slots.iter().filter_map(|&slot| queues.all[slot].crashes.record())
 }
 
 fn candidate(queues: &Queues, slot: usize, circumstances: TrialConditions) -> Option<Candidate> {
     let queue = &queues.all[slot];
-    let circumstances = TrialConditions { is_at_barrier: queue.runs_barrier(), ..circumstances };
-    Some((queue.evidence()?.candidate(queue.turnstile()?, circumstances)?, slot))
+    let circumstances =
+        TrialConditions { is_at_barrier: queue.state.runs_barrier(), ..circumstances };
+    Some((queue.crashes.record()?.candidate(queue.state.turnstile()?, circumstances)?, slot))
 }
 
 /// Returns whether a running call started less than the `age` duration ago, and has not stalled.

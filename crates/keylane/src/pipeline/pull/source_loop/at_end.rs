@@ -105,7 +105,7 @@ impl SourceLoop {
         }
         let finished = Finished {
             is_working: matches!(self.health.status().0, SourceStatus::Working),
-            has_queues: self.queues.iter().any(|queue| !queue.is_gone()),
+            has_queues: self.queues.iter().any(|queue| !queue.state.is_gone()),
             confirmed: source.confirm_end(),
         };
         let timeout = END_WITHOUT_QUEUES.min(self.config.stall_after);
@@ -133,7 +133,7 @@ impl SourceLoop {
             return None;
         }
         let admits_no_more = |queue: &Queue| {
-            queue.is_admitted_to_end() || queue.is_at_barrier() || queue.has_backlog()
+            queue.is_admitted_to_end() || queue.state.is_at_barrier() || queue.has_backlog()
         };
         let is_blocked = self.queues.iter().all(admits_no_more)
             && self.shards.iter().all(|cell| cell.shard.lock().only_awaits_tokens());
@@ -150,7 +150,7 @@ impl SourceLoop {
         let stall_after = self.config.stall_after;
         let period =
             if self.flow().is_breaker_open() { self.flow().impasse_period() } else { None };
-        let has_barrier = self.queues.iter().any(Queue::is_at_barrier);
+        let has_barrier = self.queues.iter().any(|queue| queue.state.is_at_barrier());
         self.at_end.has_blocked_messages = period.is_some()
             && (self.at_end.has_blocked_messages
                 || self
@@ -172,11 +172,15 @@ impl SourceLoop {
         let limit = self.open_time_limit();
         let (config, flow) = (&self.config, self.flow());
         let expires = config.flow.breaker()?.open_time_max.is_some();
-        if !config.failure.is_limited() || expires || self.shared.gate.state() != GateState::Open {
+        if !flow.limits_failures || expires || self.shared.gate.state() != GateState::Open {
             return None;
         }
         let breaker = flow.breaker_problem(now).filter(|it| it.lasting >= Some(limit))?;
-        if !self.queues.iter().all(|queue| queue.is_admitted_to_end() || queue.is_at_barrier()) {
+        if !self
+            .queues
+            .iter()
+            .all(|queue| queue.is_admitted_to_end() || queue.state.is_at_barrier())
+        {
             return None;
         }
         let keys = self.blocked_keys(None, KEYS_NAMED, now);

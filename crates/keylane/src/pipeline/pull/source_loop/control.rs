@@ -7,9 +7,10 @@ use keylane_source::{Offset, QueueId, SeekTo};
 
 use super::SourceLoop;
 use crate::config::Rule;
-use crate::control::{Action, BlockedKey, ControlError};
+use crate::control::{Action, BlockedKey, ControlError, SelectsKey};
 use crate::observer::Event;
 use crate::pipeline::execute::cell::ShardCell;
+use crate::pipeline::route::order::Order;
 use crate::pipeline::shared::Shared;
 use crate::pipeline::shared::effects::Effects;
 
@@ -38,6 +39,26 @@ impl SourceLoop {
         keys.sort_unstable_by_key(|key| (key.queue, key.offset));
         keys.truncate(limit);
         keys
+    }
+
+    /// Returns the first unfinished message of the selected keys in each queue.
+    pub(crate) fn first_messages(&self, selects: SelectsKey<'_>, now: Instant) -> Vec<BlockedKey> {
+        let mut found = Vec::new();
+        // Any one shard can describe the chunks that the router still has.
+        let mut unsent = self.router.unsent();
+        for cell in self.shards.iter() {
+            // In concurrent mode the shards share one channel, whose messages one of them would get.
+            if !matches!(self.order, Order::Concurrent) && self.check_running().is_ok() {
+                cell.empty_channel(&self.shared.signals);
+            }
+            found.extend(cell.shard.lock().messages_of(selects, &mut unsent, now));
+        }
+        found.sort_unstable_by_key(|message| (message.queue, message.offset));
+        let first = |of_queue: &[BlockedKey]| {
+            let messages: u64 = of_queue.iter().map(|message| message.waiting + 1).sum();
+            BlockedKey { waiting: messages - 1, ..of_queue[0].clone() }
+        };
+        found.chunk_by(|one, other| one.queue == other.queue).map(first).collect()
     }
 
     pub(crate) fn count_matches(&self, rule: &Rule) -> usize {
@@ -74,7 +95,9 @@ impl SourceLoop {
         // Lift the budget first. A shard that is settling a call then either sees that, or has
         // requeued the message by the time its mutex is taken below.
         for queue in self.queues.iter() {
-            queue.lift_budget();
+            if let Some(reading) = queue.reading() {
+                queue.end.lift_budget(reading);
+            }
         }
         let was_open = self.flow().expire_breaker(self.shared.clock.now());
         let mut keys = 0;
@@ -88,7 +111,7 @@ impl SourceLoop {
     pub(crate) fn pause_queue(&mut self, queue: QueueId, now: Instant) -> Result<(), ControlError> {
         self.check_running()?;
         let was_paused = self.queues.control(queue, |it| {
-            let was_paused = it.is_assigned().then(|| it.pause(now))?;
+            let was_paused = it.state.is_assigned().then(|| it.pause(now))?;
             if !was_paused {
                 it.request_restart(None, &self.shards, &self.config, now);
             }
@@ -103,7 +126,7 @@ impl SourceLoop {
 
     pub(crate) fn resume_queue(&mut self, queue: QueueId) -> Result<(), ControlError> {
         self.check_running()?;
-        match self.queues.control(queue, |it| (it.resume(), it.is_assigned())) {
+        match self.queues.control(queue, |it| (it.resume(), it.state.is_assigned())) {
             Some((true, _)) => self.shared.reports.defer(Event::QueueResumed { queue }),
             Some((false, true)) => {}
             _ => return Err(ControlError::NotAssigned),

@@ -17,7 +17,8 @@ impl SourceLoop {
     }
 
     pub(super) fn crash_metrics(&self) -> CrashMetrics {
-        let all = self.queues.iter().filter(|it| it.is_assigned()).filter_map(|it| it.evidence());
+        let assigned = self.queues.iter().filter(|queue| queue.state.is_assigned());
+        let all = assigned.filter_map(|queue| queue.crashes.record());
         CrashMetrics {
             isolated_queues: all.clone().filter(|evidence| evidence.is_isolated()).count() as u64,
             suspects: all.map(|evidence| evidence.suspects()).sum(),

@@ -99,7 +99,7 @@ impl FlowTimer {
 
     fn time_out(&mut self, shards: &Shards, shared: &Shared, now: Instant) {
         let is_due = self.scan_at.is_none_or(|at| at <= now);
-        let Some(timeout) = self.flow.call_timeout.filter(|_| is_due) else { return };
+        let Some(timeout) = self.flow.shortest_timeout.filter(|_| is_due) else { return };
         let mut wakers = Vec::new();
         let deadlines = shards.iter().filter_map(|cell| match self.has_futures {
             true => cell.shard.lock().in_flight().time_out_futures(now, &mut wakers),

@@ -39,7 +39,7 @@ impl SourceLoop {
 
     /// Returns the metrics, and the combined shard statistics from which they are computed.
     fn metrics_and_stats(&mut self, now: Instant) -> (Metrics, ShardStats) {
-        let mut all = ShardStats::default();
+        let mut all = ShardStats::total();
         let (mut shards, mut sweep) = (Vec::new(), Sweep::default());
         for cell in self.shards.iter() {
             let shard = cell.shard.lock();
@@ -57,7 +57,7 @@ impl SourceLoop {
             });
         }
         let (unix, tenants) = (self.shared.clock.unix(), self.tenant_loads(now));
-        let assigned = self.queues.iter_mut().filter(|queue| queue.is_assigned());
+        let assigned = self.queues.iter_mut().filter(|queue| queue.state.is_assigned());
         let mut queues: Vec<_> = assigned.map(|queue| queue.metrics(&sweep, now, unix)).collect();
         queues.sort_by_key(|queue| queue.queue);
         let mut metrics = Metrics {
@@ -148,7 +148,7 @@ impl SourceLoop {
         let mut all: Vec<_> = queues
             .iter_mut()
             .filter_map(|queue| {
-                let first = queue.first_unfinished()?;
+                let first = queue.reading_mut()?.first_unfinished()?;
                 let (offset, place) = (first.message.offset, first.message.outbox);
                 let place = order.shard_of(queue.slot, place);
                 let found = shards.find(place, first.epoch, offset);
@@ -194,9 +194,8 @@ impl SourceLoop {
             problems.push(Problem::new(ProblemKind::Source, None, what).lasting(source_for));
         }
         problems.extend(self.flow().problems(now));
-        problems.extend(self.keys.problems());
+        problems.extend(self.keys.missing_field());
         problems.extend(self.tenant_problems(now));
-        problems.extend(self.holds.problems(now));
         let after = self.config.stall_after;
         self.queues.iter().for_each(|queue| queue.problems(now, after, &mut problems));
         let problem = |kind| move |what| Problem::new(kind, None, what);
@@ -206,7 +205,8 @@ impl SourceLoop {
                 .map(str::to_owned)
                 .map(problem(ProblemKind::Spill)),
         );
-        problems.extend(self.stalls.descriptions().map(problem(ProblemKind::Stall)));
+        problems.extend(self.stalls.runtime_problem());
+        self.list_problems(now, &mut problems);
         for cell in self.shards.iter() {
             let shard = cell.shard.lock();
             problems.extend(shard.listener_error().map(problem(ProblemKind::Listener)));
@@ -231,7 +231,7 @@ impl SourceLoop {
         match self.health.status().0 {
             SourceStatus::Trouble(_) => SourceState::Trouble,
             SourceStatus::Joining => SourceState::Joining,
-            _ if self.queues.iter().all(|queue| queue.is_gone()) => SourceState::Idle,
+            _ if self.queues.iter().all(|queue| queue.state.is_gone()) => SourceState::Idle,
             _ => SourceState::Working,
         }
     }

@@ -7,7 +7,9 @@
 //! 2. **Stop starting calls.** Messages that have not reached a listener are dropped, wherever they
 //!    wait. They are redelivered after a restart.
 //! 3. **Wait for running work:** calls, tickets and dead letters in flight. Their results still
-//!    count. Each listener gets `on_stop` after its last call.
+//!    count. Each listener gets `on_stop` after its last call. Calls that have timed out are not
+//!    awaited. If the wait lasts and the broker has queue locks, the member leaves its group, and
+//!    releases each queue as soon as the queue's own work has ended.
 //! 4. **Settle**, once that work has ended or the deadline is near: commit the finished messages
 //!    until everything is stored or the deadline passes.
 //! 5. **Close.** All epochs are fenced, and unacknowledged watermarks are committed one last time.
@@ -23,9 +25,10 @@ use super::{BACKLOG_POLL_TIMEOUT, SourceLoop, Step};
 use crate::error::Error;
 use crate::observer::Event;
 use crate::pipeline::pull::condition::Condition;
+use crate::pipeline::shard::CANCEL_GRACE;
 use crate::pipeline::shared::ending::{RequestedStop, StopKind};
 use crate::pipeline::shared::gate::GateState;
-use crate::report::{Abandoned, StopReport};
+use crate::report::{Abandoned, QueueReport, StopReport};
 
 /// The longest poll timeout during a shutdown.
 const POLL_TIMEOUT_MAX: Duration = Duration::from_millis(20);
@@ -40,13 +43,18 @@ const REPORT_DELAYS: (Duration, Duration) = (Duration::from_secs(3), Duration::f
 pub(in crate::pipeline) struct Stopping {
     reason: String,
     began_at: Instant,
-    /// The total time allowed for the shutdown.
+    /// The total time allowed for the shutdown, or its duration if it has abandoned calls early.
     allowed: Duration,
     /// The latency of the latest commit. Once the final commits have begun, this value never
     /// decreases. Otherwise a cutoff time that has already passed could move into the future again.
     commit_latency: Duration,
     /// The gate state that the shards were last notified of.
     gate: GateState,
+    /// When the gate was closed, which has cancelled the running calls.
+    cancelled_at: Option<Instant>,
+    /// The report entries of the queues that were released early. `None` until the member has left
+    /// its group.
+    released: Option<Vec<QueueReport>>,
     notice: Condition,
     abandoned: Vec<Abandoned>,
     abandoned_hooks: u64,
@@ -107,11 +115,11 @@ impl SourceLoop {
                 return Some(self.next_shutdown_poll(now));
             }
         }
-        self.end_calls(asked.kind == StopKind::Drain && !is_late);
-        let ended = self.shards.iter().all(|cell| cell.has_exited());
-        let is_idle =
-            ended && !self.shards.iter().any(|cell| cell.shard.lock().in_flight().is_busy());
-        if !is_idle && !is_late {
+        self.end_calls(asked.kind == StopKind::Drain && !is_late, now);
+        let is_idle = self.shards.iter().all(|cell| cell.is_finished());
+        let is_overdue = !is_idle && self.are_calls_overdue(now);
+        if !is_idle && !is_late && !is_overdue {
+            self.release_idle_queues(source, now);
             return Some(self.next_shutdown_poll(now));
         }
         if is_idle && self.queues.iter().any(|queue| queue.needs_whole_census(&self.config)) {
@@ -122,11 +130,56 @@ impl SourceLoop {
         // After a fatal source error, do not wait: commit results arrive during the close, if at
         // all.
         let is_settled = is_stored || self.fatal.is_some();
-        if (is_settled && (is_idle || now >= cutoffs.abandon)) || remaining.is_zero() {
+        let abandons = is_overdue || now >= cutoffs.abandon;
+        if (is_settled && (is_idle || abandons)) || remaining.is_zero() {
+            if let Some(stopping) = self.stopping.as_mut().filter(|_| is_overdue) {
+                stopping.allowed = now.saturating_duration_since(stopping.began_at);
+            }
             self.close_all(source, now);
             return Some(Step::Close(remaining + CLOSE_GRACE));
         }
         Some(self.next_shutdown_poll(now))
+    }
+
+    /// Returns whether the stop waits only for calls that have exceeded `call_timeout`.
+    fn are_calls_overdue(&self, now: Instant) -> bool {
+        let cancelled_at = self.stopping.as_ref().and_then(|stopping| stopping.cancelled_at);
+        let Some(cancelled_at) = cancelled_at else { return false };
+        let mut has_calls = false;
+        for cell in self.shards.iter() {
+            let owes_hook = cell.owes_stop_hook();
+            let shard = cell.shard.lock();
+            let in_flight = shard.in_flight();
+            let is_hook_next = owes_hook && in_flight.running() == 0;
+            if is_hook_next || !in_flight.is_overdue(self.flow(), cancelled_at, now) {
+                return false;
+            }
+            has_calls |= in_flight.is_busy();
+        }
+        has_calls
+    }
+
+    /// Hands over the queues whose work has ended, once other calls have ignored their cancellation.
+    /// That needs queue locks, which keep the next owners away from the remaining queues.
+    fn release_idle_queues(&mut self, source: &mut dyn Source, now: Instant) {
+        let Some(stopping) = &mut self.stopping else { return };
+        let is_due = stopping.cancelled_at.is_some_and(|at| now >= at + CANCEL_GRACE);
+        if !is_due || !self.config.queue_locks || self.fatal.is_some() {
+            return;
+        }
+        let Some(locks) = source.locks() else { return };
+        let mut released = stopping.released.take().unwrap_or_else(|| {
+            locks.leave_group();
+            Vec::new()
+        });
+        if self.queues.iter().any(|queue| queue.needs_whole_census(&self.config)) {
+            for cell in self.shards.iter().filter(|cell| cell.is_finished()) {
+                cell.park_leftovers(&self.shared.signals, now);
+            }
+        }
+        let (queues, mut cx) = self.queues_and_context(source, now);
+        queues.release_idle(&mut released, &mut cx);
+        self.stopping.as_mut().expect("it has begun").released = Some(released);
     }
 
     fn stop_waits_for(&self, kind: StopKind, now: Instant) -> String {
@@ -161,7 +214,7 @@ impl SourceLoop {
 
     fn begin_stopping(&mut self, source: &mut dyn Source, asked: &RequestedStop, now: Instant) {
         self.shared.reports.defer(Event::Stopping { reason: asked.reason.clone() });
-        for queue in self.queues.iter().filter(|queue| queue.has_epoch()) {
+        for queue in self.queues.iter().filter(|queue| queue.reading().is_some()) {
             source.pause(queue.id);
         }
         self.shared.signals.wait_for_calls(true);
@@ -177,6 +230,8 @@ impl SourceLoop {
             allowed: asked.allowed,
             commit_latency: Duration::ZERO,
             gate: GateState::Open,
+            cancelled_at: None,
+            released: None,
             notice: Condition::new(now, REPORT_DELAYS.0),
             abandoned: Vec::new(),
             abandoned_hooks: 0,
@@ -187,7 +242,7 @@ impl SourceLoop {
 
     /// Stops the shards from starting calls. If `drains` is set, the shards first receive and
     /// process all fetched messages, and then exit.
-    fn end_calls(&mut self, drains: bool) {
+    fn end_calls(&mut self, drains: bool, now: Instant) {
         // A stop that a listener requested has already closed the gate, which rules out a drain.
         let drains = drains && self.shared.gate.state() != GateState::Closed;
         if drains && (self.queues.have_backlogs() || self.router.overflow() > 0) {
@@ -199,6 +254,7 @@ impl SourceLoop {
         };
         stopping.gate = gate;
         if !drains {
+            stopping.cancelled_at = Some(now);
             self.queues.drop_backlogs();
             self.router.drop_ended(|_| true);
         }
@@ -263,6 +319,7 @@ impl SourceLoop {
             .queues
             .iter_mut()
             .filter_map(|queue| queue.report(&self.shards, &self.config))
+            .chain(stopping.released.into_iter().flatten())
             .collect();
         queues.sort_by_key(|report| report.queue);
         let finished = self.shards.iter().map(|cell| {
@@ -292,13 +349,14 @@ impl SourceLoop {
                 option,
             });
         }
+        self.report_last_problems(now);
         self.shared.reports.end(&report);
         let result = self.judge(report, stopping.reason, stopping.allowed);
         // Nobody has requested such a stop, so the application may not be waiting for its result.
         if let Err(error) = &result
             && (error.is_source() || error.is_stopped_by_listener())
         {
-            self.shared.reports.defer_error(error.to_string());
+            self.shared.reports.defer_line(log::Level::Error, error.to_string());
         }
         result
     }

@@ -44,11 +44,18 @@ impl SlowCalls {
         router: &mut Router,
         shards: &Shards,
         shared: &Shared,
+        interrupts: bool,
         now: Instant,
     ) {
         router.take_sent(&mut self.sent);
         while let Some(shard) = self.sent.pop() {
-            if shards.get(shard).is_some_and(|cell| cell.sent(now)) {
+            let Some(cell) = shards.get(shard) else { continue };
+            // No thread may be free to find the message that interrupts a blocking call.
+            if interrupts && cell.is_in_call() {
+                cell.detach_waiting(&shared.signals);
+                cell.notify();
+            }
+            if cell.sent(now) {
                 self.add(shard, now);
             }
         }

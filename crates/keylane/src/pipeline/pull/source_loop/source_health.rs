@@ -1,42 +1,45 @@
-//! Tracks the overall status of the source, and decides when to report it. It has no clock and no
-//! I/O.
+//! Tracks the overall status of the source, and reports its changes. It has no clock and no I/O.
 //!
 //! A source may report an error once and then stay silent, or hang. So health is based on the
 //! status that is queried after each poll, not on whether the last poll failed.
 
 use std::mem::discriminant;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use keylane_source::{SourceError, SourceStatus};
 
 use crate::health::{Problem, ProblemKind};
 use crate::observer::Event;
-use crate::pipeline::pull::condition::Condition;
+use crate::pipeline::pull::finding::{Finding, Subject};
 
-/// The shortest time between two reports of the same state.
-const REPORT_INTERVAL_MIN: Duration = Duration::from_secs(10);
-
-/// The source's current status, and the schedule for reporting it.
+/// The source's current status, and when it began.
 #[derive(Debug)]
 pub(crate) struct SourceHealth {
     status: SourceStatus,
-    condition: Condition,
+    since: Instant,
     /// Set while the source works but this member has no queue: since when, and whether that was
     /// reported.
     idle: Option<(Instant, bool)>,
     /// The error of a degraded source, and when it began. `status` is `Working` in that case.
     degraded: Option<(SourceError, Instant)>,
+    /// Since when the source has been degraded or impaired. `status` is `Working` in both cases.
+    impaired_since: Option<Instant>,
 }
 
 impl SourceHealth {
     pub(crate) fn new(now: Instant) -> Self {
-        let condition = Condition::new(now, Duration::ZERO);
-        Self { status: SourceStatus::Working, condition, idle: None, degraded: None }
+        Self {
+            status: SourceStatus::Working,
+            since: now,
+            idle: None,
+            degraded: None,
+            impaired_since: None,
+        }
     }
 
     /// Returns the source's status, and when it began.
     pub(crate) fn status(&self) -> (&SourceStatus, Instant) {
-        (&self.status, self.condition.since())
+        (&self.status, self.since)
     }
 
     /// Returns a health problem if the source is degraded.
@@ -46,40 +49,51 @@ impl SourceHealth {
         Some(problem.lasting(now.saturating_duration_since(*since)))
     }
 
-    /// Records the source's status after a poll. Reports each change once, and a persistent outage
-    /// or join at growing intervals.
+    /// Records the source's status after a poll. Reports each change.
     pub(crate) fn record_status(
         &mut self,
         status: SourceStatus,
         now: Instant,
         mut report: impl FnMut(Event),
     ) {
-        let status = match (status, self.degraded.take()) {
-            (SourceStatus::Degraded(error), known) => {
-                self.degraded = Some((error, known.map_or(now, |(_, since)| since)));
+        let degraded = self.degraded.take();
+        if let SourceStatus::Degraded(error) = &status {
+            self.degraded = Some((error.clone(), degraded.map_or(now, |(_, since)| since)));
+        }
+        let status = match (status, self.impaired_since.take()) {
+            (SourceStatus::Degraded(_) | SourceStatus::Impaired, since) => {
+                self.impaired_since = since.or(Some(now));
                 SourceStatus::Working
             }
-            (SourceStatus::Working, Some((_, since))) => {
+            (SourceStatus::Working, Some(since)) => {
                 report(Event::SourceRecovered { lasted: now.saturating_duration_since(since) });
                 SourceStatus::Working
             }
             (status, _) => status,
         };
-        if discriminant(&status) != discriminant(&self.status) {
-            if let SourceStatus::Trouble(_) = self.status {
-                report(Event::SourceRecovered { lasted: self.condition.lasting(now) });
-            }
-            (self.condition, self.idle) = (Condition::new(now, Duration::ZERO), None);
+        let before = std::mem::replace(&mut self.status, status);
+        if discriminant(&before) == discriminant(&self.status) {
+            return;
         }
-        self.status = status;
-        let Some(lasting) = self.condition.take_report(now, REPORT_INTERVAL_MIN) else { return };
-        match &self.status {
-            SourceStatus::Trouble(error) => {
-                report(Event::SourceTrouble { error: error.clone(), lasting });
-            }
-            SourceStatus::Joining => report(Event::Joining { lasting }),
-            _ => {}
+        if let SourceStatus::Trouble(_) = before {
+            report(Event::SourceRecovered { lasted: now.saturating_duration_since(self.since) });
         }
+        self.since = now;
+        self.idle = None;
+        if let Some(finding) = self.finding(now) {
+            report(finding.into_event());
+        }
+    }
+
+    /// Returns the current outage or join. Health derives its own problem from the status.
+    pub(crate) fn finding(&self, now: Instant) -> Option<Finding> {
+        let lasting = now.saturating_duration_since(self.since);
+        let event = match &self.status {
+            SourceStatus::Trouble(error) => Event::SourceTrouble { error: error.clone(), lasting },
+            SourceStatus::Joining => Event::Joining { lasting },
+            _ => return None,
+        };
+        Some(Finding::unlisted(Subject::Source, event))
     }
 
     /// Returns an `Idle` event, once, if the source works but this member has no queue. Must be
@@ -98,6 +112,8 @@ impl SourceHealth {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -113,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_is_told_at_its_beginning_now_and_then_and_at_its_end() {
+    fn an_outage_is_told_at_its_beginning_and_at_its_end() {
         let start = crate::time::Clock.now();
         let mut health = SourceHealth::new(start);
         assert!(look(&mut health, SourceStatus::Working, start).is_empty());
@@ -122,7 +138,7 @@ mod tests {
             let told = look(&mut health, trouble(), start + second * SECOND);
             told_at.extend(told.iter().map(|_| second));
         }
-        assert_eq!(told_at, [0, 10, 20, 40, 80, 160, 320, 620, 920]);
+        assert_eq!(told_at, [0]);
         let over = look(&mut health, SourceStatus::Working, start + 1_000 * SECOND);
         assert_eq!(over, ["source: recovered after 1000.0s"]);
         assert!(look(&mut health, SourceStatus::Working, start + 2_000 * SECOND).is_empty());
@@ -140,6 +156,27 @@ mod tests {
             ["source: recovered after 2.0s", joining]
         );
         assert_eq!(health.status().1, start + 3 * SECOND);
+    }
+
+    #[test]
+    fn a_source_recovers_once_it_is_neither_degraded_nor_impaired() {
+        let start = crate::time::Clock.now();
+        let mut health = SourceHealth::new(start);
+        let degraded = SourceStatus::Degraded(SourceError::retryable("broker b is down"));
+        let steps = [
+            (0, SourceStatus::Impaired, None),
+            (1, degraded.clone(), Some(Duration::ZERO)),
+            (2, degraded, Some(SECOND)),
+            (3, SourceStatus::Impaired, None),
+        ];
+        for (second, status, listed_for) in steps {
+            let now = start + second * SECOND;
+            assert_eq!(look(&mut health, status, now), [""; 0]);
+            assert!(matches!(health.status().0, SourceStatus::Working));
+            assert_eq!(health.problem(now).map(|problem| problem.lasting.unwrap()), listed_for);
+        }
+        let events = look(&mut health, SourceStatus::Working, start + 4 * SECOND);
+        assert_eq!(events, ["source: recovered after 4.0s"]);
     }
 
     #[test]

@@ -1,15 +1,15 @@
-//! Detects listener calls, tickets and hooks that do not complete, and reports them in events. It
-//! interrupts nothing.
+//! Detects listener calls, tickets and hooks that do not complete. It interrupts nothing.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use keylane_source::{Offset, QueueId};
 
+use crate::health::{Problem, ProblemKind};
 use crate::observer::Event;
 use crate::pipeline::execute::cell::Hook;
 use crate::pipeline::execute::shards::Shards;
-use crate::pipeline::pull::condition::Condition;
+use crate::pipeline::pull::finding::{Finding, Subject};
 use crate::pipeline::shard::CallSnapshot;
 use crate::report::ShownKey;
 
@@ -23,10 +23,9 @@ pub(crate) struct Stalls {
 #[derive(Debug, Default)]
 struct Seen {
     calls: Vec<SeenCall>,
-    /// The message of the oldest overdue ticket, if there is one.
-    ticket: Option<(QueueId, Offset, ShownKey)>,
-    old_tickets: Option<Condition>,
-    /// The stalled hook that was last reported, if it is still running.
+    /// The message of the oldest overdue ticket, and when the ticket was issued.
+    ticket: Option<(QueueId, Offset, ShownKey, Instant)>,
+    /// The stalled hook, if there is one.
     hook: Option<Hook>,
 }
 
@@ -36,7 +35,7 @@ struct SeenCall {
     /// The message that the listener is processing. `since` is when it started on that message.
     watched: CallSnapshot,
     since: Instant,
-    reported: bool,
+    is_stalled: bool,
 }
 
 impl Stalls {
@@ -49,7 +48,7 @@ impl Stalls {
         self.next_at
     }
 
-    /// Checks every shard, and reports work that has been running for at least the `after`
+    /// Checks every shard for work that has been running for at least the `after`
     /// duration. Schedules the next check one `tick` later. The check is scheduled sooner if a
     /// running call or hook would become overdue before then.
     pub(crate) fn check(
@@ -57,7 +56,6 @@ impl Stalls {
         shards: &Shards,
         (tick, after): (Duration, Duration),
         now: Instant,
-        mut report: impl FnMut(Event),
     ) {
         self.next_at = now + tick;
         self.shards.resize_with(shards.len(), Seen::default);
@@ -67,65 +65,54 @@ impl Stalls {
             let ticket = shard.reports().old_tickets(now, after).max_by_key(|old| old.3);
             drop(shard);
             seen.update_calls(watched.into_iter(), now);
-            let shard = cell.index;
-            seen.ticket = ticket.clone().map(|(queue, offset, key, _)| (queue, offset, key));
-            for call in seen.calls.iter_mut().filter(|call| !call.reported) {
-                let running_for = now.saturating_duration_since(call.since);
-                call.reported = running_for >= after;
-                if call.reported && !call.watched.has_started {
-                    continue;
-                }
-                if call.reported {
-                    let CallSnapshot { queue, offset, key, .. } = call.watched.clone();
-                    report(Event::Stalled { queue, offset, key, shard, running_for });
-                } else {
+            seen.ticket = ticket.map(|(queue, offset, key, age)| (queue, offset, key, now - age));
+            for call in &mut seen.calls {
+                call.is_stalled = now >= call.since + after;
+                if !call.is_stalled {
                     self.next_at = self.next_at.min(call.since + after);
                 }
             }
-            let begins = Condition::new(now, Duration::ZERO);
-            seen.old_tickets = ticket.is_some().then(|| seen.old_tickets.unwrap_or(begins));
-            let is_due = seen.old_tickets.as_mut().and_then(|it| it.take_report(now, after));
-            if let Some((queue, offset, key, running_for)) = is_due.and(ticket) {
-                report(Event::Stalled { queue, offset, key, shard, running_for });
-            }
-            let hook = cell.hook();
-            if let Some(hook) = hook.as_ref().filter(|hook| now < hook.since + after) {
+            seen.hook = cell.hook();
+            if let Some(hook) = seen.hook.take_if(|hook| now < hook.since + after) {
                 self.next_at = self.next_at.min(hook.since + after);
             }
-            let hook = hook.filter(|hook| now >= hook.since + after);
-            if let Some(hook) = hook.filter(|hook| seen.hook.as_ref() != Some(hook)) {
-                let running_for = now.saturating_duration_since(hook.since);
-                report(Event::HookStalled { what: hook.what, shard, running_for });
-            }
-            seen.hook = hook;
         }
     }
 
-    /// Describes each stalled call, ticket and hook, for the health report.
-    pub(crate) fn descriptions(&self) -> impl Iterator<Item = String> {
-        let tickets = self.shards.iter().filter_map(|seen| {
-            let (queue, offset, key) = seen.ticket.as_ref()?;
-            Some(format!("the ticket for {queue} offset {offset}, key {key}, is not settled"))
-        });
-        let calls = self.shards.iter().enumerate().flat_map(|(shard, seen)| {
-            let calls = seen.calls.iter().filter(|call| call.reported && call.watched.has_started);
-            calls.map(move |call| {
-                let CallSnapshot { queue, offset, key, .. } = &call.watched;
-                format!(
-                    "the call for {queue} offset {offset}, key {key}, on shard {shard} does not \
-                     return"
-                )
-            })
-        });
-        let hooks = self.shards.iter().enumerate().filter_map(|(shard, seen)| {
-            let Hook { what, .. } = seen.hook.as_ref()?;
-            Some(format!("{what} of shard {shard} does not return"))
-        });
-        let all = self.shards.iter().flat_map(|seen| &seen.calls);
-        let unpolled = all.filter(|call| call.reported && !call.watched.has_started).count();
-        let runtime = (unpolled > 0)
-            .then(|| format!("the async runtime is blocked: {unpolled} calls wait for a worker"));
-        calls.chain(runtime).chain(tickets).chain(hooks)
+    /// Returns each call, ticket and hook that was stalled at the last check.
+    pub(crate) fn findings(&self, now: Instant) -> Vec<Finding> {
+        let mut findings = Vec::new();
+        let mut add = |subject, event| {
+            findings.push(Finding::new(subject, ProblemKind::Stall, None, event));
+        };
+        for (shard, seen) in self.shards.iter().enumerate() {
+            let stalled = |queue, offset, key, since, is_ticket| {
+                let running_for = now.saturating_duration_since(since);
+                Event::Stalled { queue, offset, key, shard, running_for, is_ticket }
+            };
+            for call in seen.calls.iter().filter(|call| call.is_stalled && call.watched.has_started)
+            {
+                let CallSnapshot { queue, offset, key, .. } = call.watched.clone();
+                let subject = Subject::Call(queue, offset, call.since);
+                add(subject, stalled(queue, offset, key, call.since, false));
+            }
+            if let Some((queue, offset, key, since)) = seen.ticket.clone() {
+                add(Subject::Tickets(shard), stalled(queue, offset, key, since, true));
+            }
+            if let Some(Hook { what, since, .. }) = seen.hook {
+                let running_for = now.saturating_duration_since(since);
+                add(Subject::Hook(shard, since), Event::HookStalled { what, shard, running_for });
+            }
+        }
+        findings
+    }
+
+    /// Returns a problem if async calls have stalled before their first poll.
+    pub(crate) fn runtime_problem(&self) -> Option<Problem> {
+        let calls = self.shards.iter().flat_map(|seen| &seen.calls);
+        let unpolled = calls.filter(|call| call.is_stalled && !call.watched.has_started).count();
+        let what = format!("the async runtime is blocked: {unpolled} calls wait for a worker");
+        (unpolled > 0).then(|| Problem::new(ProblemKind::Stall, None, what))
     }
 }
 
@@ -139,13 +126,13 @@ impl Seen {
                 Some(seen) if seen.watched == watched => seen,
                 // Time spent waiting for the async runtime does not count against the listener.
                 Some(seen) if !seen.watched.has_started => {
-                    SeenCall { watched, since: now, reported: false }
+                    SeenCall { watched, since: now, is_stalled: false }
                 }
                 _ => {
                     // The first message has been running since the call began. For a later message
                     // the start time is unknown, so count from now.
                     let since = if watched.cursor == 0 { watched.since } else { now };
-                    SeenCall { watched, since, reported: false }
+                    SeenCall { watched, since, is_stalled: false }
                 }
             }
         }));

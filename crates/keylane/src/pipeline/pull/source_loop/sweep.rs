@@ -7,7 +7,6 @@ use keylane_source::{QueueId, Source};
 
 use super::SourceLoop;
 use crate::pipeline::pull::backpressure::Observation;
-use crate::pipeline::pull::queue::Queue;
 use crate::pipeline::shard::SpillPlan;
 
 impl SourceLoop {
@@ -23,7 +22,7 @@ impl SourceLoop {
         let mut spill = self.backpressure.spill_quotas(now);
         self.visit_shards(&mut seen, spill.as_mut(), now);
         seen.queues = self.queues.iter().count();
-        let swept = self.queues.iter().filter_map(Queue::as_swept);
+        let swept = self.queues.iter().filter_map(|queue| queue.state.as_swept());
         let plan = self.backpressure.observe(&seen, swept, now);
 
         let (queues, mut cx) = self.queues_and_context(source, now);

@@ -90,9 +90,7 @@ fn describe(status: &TenantStatus, is_route: bool) -> String {
             " (until a call succeeds; if only poison messages are left, `keylane unblock`)"
         }
         TenantState::Limited => " (see `tenants.concurrency` and `tenants.rate`)",
-        TenantState::Paused => {
-            " (`Consumer::set_rules` ends the pause; in a service, `keylane rules remove`)"
-        }
+        TenantState::Paused => " (in a service, `keylane rules remove` ends the pause)",
         TenantState::Failing => " (until a call succeeds, or `failure.give_up_after`)",
         TenantState::Active | TenantState::Held => "",
     };

@@ -13,16 +13,12 @@ const SATURATED_FOR: Duration = Duration::from_secs(10);
 /// The minimum time between samples. A shorter interval says little about the load.
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
 
-/// Saturation is reported at most this often.
-const REPORT_INTERVAL: Duration = Duration::from_secs(3_600);
-
 /// Computes the source thread's CPU utilization from samples of its CPU time.
 #[derive(Debug, Default)]
 pub(super) struct Utilization {
     last_sample: Option<(Instant, Duration)>,
     share: Option<f64>,
     saturated_since: Option<Instant>,
-    reported_at: Option<Instant>,
 }
 
 impl Utilization {
@@ -31,30 +27,25 @@ impl Utilization {
         self.share
     }
 
-    /// Records the thread's total CPU time. Returns whether saturation has to be reported.
-    /// Saturation is not reported under backpressure. The listener is the bottleneck then, even if
-    /// this thread is busy handling finished messages.
-    pub(super) fn sample(
-        &mut self,
-        cpu_time: Duration,
-        has_backpressure: bool,
-        now: Instant,
-    ) -> bool {
+    /// Returns whether the thread has limited the throughput for [`SATURATED_FOR`].
+    pub(super) fn is_saturated(&self) -> bool {
+        let period = self.saturated_since.zip(self.last_sample);
+        period.is_some_and(|(since, (sampled_at, _))| sampled_at >= since + SATURATED_FOR)
+    }
+
+    /// Records the thread's total CPU time. The thread does not count as saturated under
+    /// backpressure. The listener is the bottleneck then, even if this thread is busy handling
+    /// finished messages.
+    pub(super) fn sample(&mut self, cpu_time: Duration, has_backpressure: bool, now: Instant) {
         let (before, cpu_before) = *self.last_sample.get_or_insert((now, cpu_time));
         if now < before + INTERVAL_MIN {
-            return false;
+            return;
         }
         self.last_sample = Some((now, cpu_time));
         let share = cpu_time.saturating_sub(cpu_before).div_duration_f64(now - before).min(1.0);
         self.share = Some(share);
         self.saturated_since = (share >= SATURATED && !has_backpressure)
             .then(|| self.saturated_since.unwrap_or(before));
-        let is_due = self.saturated_since.is_some_and(|since| now >= since + SATURATED_FOR)
-            && self.reported_at.is_none_or(|at| now >= at + REPORT_INTERVAL);
-        if is_due {
-            self.reported_at = Some(now);
-        }
-        is_due
     }
 }
 
@@ -63,28 +54,25 @@ mod tests {
     use super::*;
     use crate::time::Clock;
 
-    /// Returns the seconds at which saturation is reported, given the CPU milliseconds used in each
+    /// Returns the seconds at which the thread is saturated, given the CPU milliseconds used in each
     /// second.
     fn reports(per_mille: impl IntoIterator<Item = u64>, has_backpressure: bool) -> Vec<u64> {
         let (start, mut cpu_time) = (Clock.now(), Duration::ZERO);
         let mut utilization = Utilization::default();
-        assert!(!utilization.sample(cpu_time, false, start) && utilization.share().is_none());
+        utilization.sample(cpu_time, false, start);
+        assert!(utilization.share().is_none());
         let reports = (1..).zip(per_mille).filter(|(second, used)| {
             cpu_time += Duration::from_millis(*used);
-            let is_due = utilization.sample(
-                cpu_time,
-                has_backpressure,
-                start + Duration::from_secs(*second),
-            );
+            utilization.sample(cpu_time, has_backpressure, start + Duration::from_secs(*second));
             assert!((utilization.share().unwrap() - *used as f64 / 1e3).abs() < 1e-9);
-            is_due
+            utilization.is_saturated()
         });
         reports.map(|(second, _)| second).collect()
     }
 
     #[test]
-    fn lasting_saturation_is_reported_once_an_hour() {
-        assert_eq!(reports([950; 4_000], false), [10, 3_610]);
+    fn saturation_begins_after_ten_seconds_and_ends_at_once() {
+        assert_eq!(reports([950; 12].into_iter().chain([100, 950]), false), [10, 11, 12]);
     }
 
     #[test]

@@ -29,13 +29,12 @@ use crate::pipeline::shared::user_code::panic_text;
 pub(crate) struct Keys {
     shards: u64,
     hash: Hash,
-    no_key: NoKey,
+    no_key: Option<NoKey>,
     route_by: Option<RouteBy>,
     /// The topics to which `route_by` applies, or `None` for all topics.
     routed_topics: Option<Arc<[String]>>,
     order_by: Option<OrderBy>,
     default_order: Option<Arc<dyn DefaultOrder>>,
-    no_key_is_explicit: bool,
     pub(super) finishes_in_order: bool,
     pub(super) has_orderly_listener: bool,
     /// The queue that is being routed.
@@ -81,7 +80,6 @@ impl Keys {
             routed_topics: config.routed_topics.clone(),
             order_by,
             default_order: config.default_order.clone(),
-            no_key_is_explicit: config.no_key_is_explicit,
             finishes_in_order: config.newest_per_key.is_none()
                 && (!has_orderly_listener || config.route_by.is_some()),
             has_orderly_listener,
@@ -176,7 +174,8 @@ impl Keys {
                     Some(_) => self.by_order(message, Some(&key), Route::Custom),
                     None => self.by_key(message, Some(&key), Route::Custom),
                 };
-                match (KeySpan::of(&key, message), &mut target.extra) {
+                let span = message.payload().and_then(|payload| KeySpan::of(&key, payload));
+                match (span, &mut target.extra) {
                     (Some(span), _) => target.set_span(span),
                     (None, Some(extra)) => Arc::make_mut(extra).key = Some(key),
                     (None, none) => {
@@ -201,7 +200,7 @@ impl Keys {
         };
         match lane {
             Ok(None) => self.by_key(message, key, route),
-            Ok(Some(lane)) => self.by_name(lane),
+            Ok(Some(lane)) => self.by_name(lane, key.filter(|_| route == Route::Key)),
             Err(panic) => self.unroutable(&format!("order_by panicked: {}", panic_text(panic))),
         }
     }
@@ -213,12 +212,12 @@ impl Keys {
         let has_key = key.is_some_and(|key| !key.is_empty());
         let lane = || self.default_order.as_ref().map_or(Lane::Key, |order| order.lane(message));
         match catch_unwind(AssertUnwindSafe(lane)) {
-            Ok(Lane::Queue) if key.is_some() || !self.no_key_is_explicit => {
+            Ok(Lane::Queue) if key.is_some() || self.no_key.is_none() => {
                 let route = if has_key { Route::KeyOfQueue } else { Route::NoKeyOfQueue };
                 Target::new(self.shard_of_queue(message.queue()), route)
             }
             Ok(_) if self.order_by.is_some() => self.by_order(message, key, Route::Key),
-            Ok(Lane::Named(lane)) if has_key => self.by_name(lane),
+            Ok(Lane::Named(lane)) if has_key => self.by_name(lane, key),
             Ok(_) => self.by_key(message, key, Route::Key),
             Err(panic) => {
                 self.unroutable(&format!("the source's order panicked: {}", panic_text(panic)))
@@ -226,16 +225,21 @@ impl Keys {
         }
     }
 
-    fn by_name(&self, lane: Vec<u8>) -> Target {
-        let lane: Box<[u8]> = if lane.is_empty() { NO_KEY.into() } else { lane.into() };
+    /// Routes a message by its lane's name. `own_key` is the message's key, if that is its routing
+    /// key. It usually contains the name, which then needs no memory of its own.
+    fn by_name(&self, lane: Vec<u8>, own_key: Option<&Bytes>) -> Target {
+        let lane = if lane.is_empty() { NO_KEY.to_vec() } else { lane };
         let target = Target::new(self.shard(&lane), Route::Merged);
-        target.with_extra(Extra { lane: Some(lane), ..Extra::default() })
+        match own_key.and_then(|key| KeySpan::find(&lane, key)) {
+            Some(span) => target.with_lane_in_key(span),
+            None => target.with_extra(Extra { lane: Some(lane.into()), ..Extra::default() }),
+        }
     }
 
     /// Routes a message by its key, or by the `no_key` policy if it has none.
     #[inline(always)]
     fn by_key(&mut self, message: &Message, key: Option<&Bytes>, route: Route) -> Target {
-        let (outbox, route) = match (key, self.no_key) {
+        let (outbox, route) = match (key, self.no_key.unwrap_or_default()) {
             (Some(key), _) if !key.is_empty() => (self.shard(key), route),
             // An empty key still counts as a key, so the `no_key` option does not apply. All empty
             // keys use the lane of `NO_KEY`.

@@ -1,10 +1,10 @@
 //! Starts a shard's calls under flow control: the permission for each call (its *admission*),
 //! probes, throttled keys and deadlines.
 
-use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
+use ahash::HashMap;
 use keylane_source::Message;
 
 use super::Fill;
@@ -45,7 +45,7 @@ impl ShardFlow {
             shared: Arc::clone(shared),
             shard,
             view: View::default(),
-            tickets: HashMap::new(),
+            tickets: HashMap::default(),
             has_tickets: false,
             latency: Latency::default(),
             has_arrivals: false,

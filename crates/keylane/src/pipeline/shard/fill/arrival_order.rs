@@ -21,15 +21,11 @@ use crate::pipeline::shard::{Call, Shard};
 use crate::pipeline::shared::chunk::{Entry, Route, Tag};
 use crate::pipeline::shared::epoch::Epoch;
 use crate::pipeline::shared::tenant::{Tenant, TenantId};
+use crate::pipeline::shared::turn::FAIR_ROUND;
 
 mod short_calls;
 
 use self::short_calls::{ShortCalls, short_for};
-
-/// While tenants have backlogs to serve, every n-th call first moves a pending message to its
-/// tenant's backlog. This constant is n. That rate is low enough for the backlogs to shrink, and it
-/// keeps retries from starving new messages.
-const INTAKE_EVERY: u64 = 4;
 
 /// How often the shard reports to the tenant table while its calls bypass the table. A report says
 /// that calls are succeeding, and that more than one tenant is active.
@@ -85,7 +81,10 @@ impl Shard {
         let Self { flow, tenants: Some(queues), .. } = self else { return };
         let Some(table) = &flow.shared.tenants else { return };
         let pace = self.scheduler.pace();
-        let may = !flow.shared.is_limited() && !table.needs_fair_order() && !queues.has_spilled();
+        let may = !flow.shared.is_limited()
+            && !table.needs_fair_order()
+            && !queues.has_spilled()
+            && !self.settings.has_key_calls;
         let waits = self.settings.has_futures && self.settings.per_message && pace.messages() == 1;
         let ArrivalOrder { applies, short_calls, .. } = &mut queues.arrival_order;
         let mut long_from = None;
@@ -129,11 +128,12 @@ impl Shard {
         self.by_tenant().1.direct().leave();
     }
 
-    /// Returns the number of pending messages, if they are served in order of arrival and no tenant
-    /// has other work that could run.
+    /// Returns the number of pending messages, unless tenants are served in fair order or one of
+    /// them has other work that could run.
     pub(crate) fn arrivals(&self) -> Option<usize> {
-        let queues = self.tenants.as_ref()?;
-        let is_in_order = queues.arrival_order.applies && !queues.has_runnable();
+        let queues = self.tenants.as_ref();
+        let is_in_order =
+            queues.is_none_or(|queues| queues.arrival_order.applies && !queues.has_runnable());
         is_in_order.then(|| self.intake.pending_messages())
     }
 
@@ -151,7 +151,8 @@ impl Shard {
 
     pub(super) fn fill_in_arrival_order(&mut self, fill: &mut Fill<'_>) {
         if self.by_tenant().0.has_runnable() {
-            if self.in_flight.calls_started().is_multiple_of(INTAKE_EVERY) {
+            // This rate lets the backlogs shrink, and keeps retries from starving new messages.
+            if self.in_flight.calls_started().is_multiple_of(FAIR_ROUND) {
                 self.sort_some_by_tenant(1, fill.now);
             }
             self.fill_by_tenant(fill);
@@ -247,8 +248,8 @@ impl Shard {
         let tenant = tenant.expect("a ready lane has a message");
         let is_watched = self.is_watched(tenant.id());
         if is_watched {
-            let batching = self.lanes.batching(at);
-            self.by_tenant().0.add_ready(at, batching, &tenant);
+            let is_part = self.lanes.batching(at).is_part();
+            self.by_tenant().0.add_ready(at, is_part, &tenant);
         }
         fill.tenant = Some(tenant.id()); // The lane's later messages may be another tenant's.
         !is_watched

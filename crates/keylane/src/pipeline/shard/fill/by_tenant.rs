@@ -16,7 +16,7 @@ use crate::pipeline::shared::tenant::{Tenant, TenantId};
 
 /// The maximum number of messages that may move from a backlog to blocked lanes while one call is
 /// being filled.
-const PARKED_MAX: usize = 1_024;
+pub(super) const PARKED_MAX: usize = 1_024;
 /// Replaces [`PARKED_MAX`] for a circuit breaker's probe.
 const PARKED_BY_PROBE_MAX: usize = 64;
 
@@ -120,7 +120,8 @@ impl Shard {
         let Self { tenants: Some(queues), lanes, .. } = self else { return };
         while let Some(at) = lanes.pop_ready(true) {
             let tenant = lanes.first_of(at).and_then(|first| first.tag.tenant());
-            queues.add_ready(at, lanes.batching(at), tenant.expect("a ready lane has a message"));
+            let resumes = lanes.first_of(at).is_some_and(Held::resumes_call);
+            queues.add_ready(at, resumes, tenant.expect("a ready lane has a message"));
         }
     }
 
@@ -263,7 +264,9 @@ impl Shard {
         (fill.size, fill.tenant) = (start + grant.messages, Some(tenant.id()));
         fill.is_probe = grant.is_probe;
         let most = if is_probe { PARKED_BY_PROBE_MAX } else { PARKED_MAX };
-        if !(lanes_first && self.fill_from_tenants_lanes(slot, fill)) {
+        if self.settings.has_key_calls && self.settings.key_calls_of(tenant.name()).is_some() {
+            self.fill_with_key_of(slot, lanes_first, most, fill);
+        } else if !(lanes_first && self.fill_from_tenants_lanes(slot, fill)) {
             let is_complete = self.fill_from_backlog(slot, most, fill);
             if !is_complete && !lanes_first && (fill.call.is_empty() || !self.settings.one_lane) {
                 self.fill_from_tenants_lanes(slot, fill);

@@ -11,6 +11,7 @@ use crate::pipeline::shard::held::Held;
 use crate::pipeline::shard::lane::{Lane, LaneState, Woken};
 use crate::pipeline::shard::{CUT_AFTER, Call, Shard, Verdicts};
 use crate::pipeline::shared::effects::Effects;
+use crate::pipeline::shared::turn::Lag;
 
 /// When a shard estimates how many permits it could use, it counts at most this many messages in
 /// tenants' backlogs.
@@ -173,6 +174,7 @@ impl Shard {
     /// Sorts all pending messages into lanes, so that a burst of one key does not block the other
     /// keys behind it in the channel.
     fn sort_burst(&mut self, now: Instant, out: &mut Effects) {
+        out.interrupted_tasks.append(&mut self.interrupted_tasks);
         if self.settings.newest_per_key {
             self.sort_newest(now, out);
             self.purge_lanes(now, out);
@@ -209,6 +211,7 @@ impl Shard {
             tenant: None,
             checks_tenants: false,
             is_probe: false,
+            lag_max: Lag::Far,
         };
         choose(self, &mut fill);
         while fill.call.is_empty() {
@@ -218,7 +221,12 @@ impl Shard {
             }
             choose(self, &mut fill); // Lanes became ready while the call was being filled.
         }
+        let interruptible =
+            if self.settings.interrupts { self.allow_interruption(&mut fill) } else { None };
         self.in_flight.start(call, now);
+        if let Some(lane) = interruptible {
+            self.lanes.set_interruptible(lane, Some(call.place));
+        }
         if self.settings.has_hooks {
             self.hooks.note_call(call);
         }
@@ -405,6 +413,12 @@ impl Shard {
             None if self.driver.needs_permit => false,
             None => self.has_callable(),
         }
+    }
+
+    /// Returns whether the shard's driver must be woken: it [has work](Self::has_work), or can exit.
+    #[inline]
+    pub(crate) fn needs_driver(&self, now: Instant) -> bool {
+        self.has_work(now, self.driver.wakes_at) || (self.is_draining() && self.is_drained())
     }
 
     /// Returns whether a key with a long backlog is ready for its next call.

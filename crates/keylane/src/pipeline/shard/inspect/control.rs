@@ -7,10 +7,11 @@ use ahash::HashMap;
 use keylane_source::{Message, Offset, QueueId};
 
 use super::head_state;
-use crate::control::{Action, BlockedKey, ControlError};
+use crate::control::{Action, BlockedKey, ControlError, WaitReason};
 use crate::observer::Event;
+use crate::pipeline::flow::rules::Ruling;
 use crate::pipeline::shard::in_flight::{Active, InFlight};
-use crate::pipeline::shard::lane::{Lane, LaneState, Lanes, Wait};
+use crate::pipeline::shard::lane::{Lane, LaneState, Lanes, Reason, Wait, Watch};
 use crate::pipeline::shard::{Resolution, Shard};
 use crate::pipeline::shared::chunk::Tag;
 use crate::pipeline::shared::effects::Effects;
@@ -23,9 +24,9 @@ const SLOW: Duration = Duration::from_secs(1);
 const BACKLOG: usize = 1_000;
 
 /// The first message of a lane.
-struct Head<'a> {
-    message: &'a Message,
-    tag: &'a Tag,
+pub(super) struct Head<'a> {
+    pub(super) message: &'a Message,
+    pub(super) tag: &'a Tag,
     state: HoldingState,
     /// When the message's call, ticket or dead letter started, if it is in flight.
     active_since: Option<Instant>,
@@ -53,13 +54,37 @@ impl Head<'_> {
     fn since(&self) -> Option<Instant> {
         let failed_at = self.tag.failed_at();
         let pulled_at = self.lane.and_then(|lane| lane.rest.front()?.pulled_at);
-        [failed_at, pulled_at, self.active_since].into_iter().flatten().min()
+        let times = [failed_at, self.tag.postponed_at(), pulled_at, self.active_since];
+        times.into_iter().flatten().min()
+    }
+
+    /// Returns what the message waits for, and when a timer ends that wait.
+    fn wait(&self, lanes: &Lanes) -> Option<(WaitReason, Option<Instant>)> {
+        if matches!(self.state, HoldingState::Running | HoldingState::DeadLettering) {
+            return None;
+        }
+        let lane = self.lane?;
+        // A pause does not end a running timer, but outlasts it.
+        if lanes.ruling(self.message, self.tag, &lane.first()?.epoch) == Some(Ruling::Pause) {
+            return Some((WaitReason::Rule, None));
+        }
+        let LaneState::Blocked(Wait::Timer { at, reason }) = &lane.state else { return None };
+        match reason {
+            Reason::Backoff => Some((WaitReason::Backoff, Some(*at))),
+            Reason::Postponed => Some((WaitReason::RequestedDelay, Some(*at))),
+            Reason::Watching(Watch::RetryAfter { until }) => {
+                Some((WaitReason::RequestedDelay, Some(*until)))
+            }
+            Reason::Throttled(_) => Some((WaitReason::KeyRateLimit, Some(*at))),
+            Reason::Isolation => Some((WaitReason::CrashIsolation, None)),
+            Reason::OverBudget | Reason::Watching(_) | Reason::Resend(_) => None,
+        }
     }
 }
 
 /// Returns the first message of each lane that is stored or has a message in flight, with the
 /// lane's epoch.
-fn heads<'a>(lanes: &'a Lanes, in_flight: &'a InFlight) -> Vec<(u64, Head<'a>)> {
+pub(super) fn heads<'a>(lanes: &'a Lanes, in_flight: &'a InFlight) -> Vec<(u64, Head<'a>)> {
     let mut active = HashMap::<_, Head<'_>>::default();
     for Active { message, tag, epoch, since, letter } in in_flight.messages() {
         let state = letter.map_or(HoldingState::Running, |_| HoldingState::DeadLettering);
@@ -104,18 +129,41 @@ impl Shard {
             heads.truncate(limit);
         }
         heads.sort_unstable_by_key(order);
-        let describe = |head: Head<'_>| BlockedKey {
-            key: self.settings.show(head.tag.routing_key(head.message)),
-            queue: head.message.queue(),
-            offset: head.message.offset(),
-            state: head.state,
+        heads.iter().map(|head| self.describe_head(head, now)).collect()
+    }
+
+    pub(super) fn describe_head(&self, head: &Head<'_>, now: Instant) -> BlockedKey {
+        let (waits_for, until) = head.wait(&self.lanes).unzip();
+        BlockedKey {
+            waits_for,
+            wait_left: until.flatten().map(|until| until.saturating_duration_since(now)),
             waiting: head.waiting() as u64,
             age: head.since().map_or(Duration::ZERO, |since| now.saturating_duration_since(since)),
-            attempts: head.message.broker_redeliveries().saturating_add(head.tag.failed_attempts()),
-            error: head.tag.last_error().map(ToString::to_string),
-            tenant: head.tag.tenant().map(|tenant| self.show_tenant(tenant)),
-        };
-        heads.into_iter().map(describe).collect()
+            ..self.describe_message(head.message, head.tag, head.state)
+        }
+    }
+
+    /// Describes a message that has just arrived, and has no other behind it.
+    pub(super) fn describe_message(
+        &self,
+        message: &Message,
+        tag: &Tag,
+        state: HoldingState,
+    ) -> BlockedKey {
+        BlockedKey {
+            key: self.settings.show(tag.routing_key(message)),
+            queue: message.queue(),
+            offset: message.offset(),
+            state,
+            waiting: 0,
+            age: Duration::ZERO,
+            attempts: message.broker_redeliveries().saturating_add(tag.failed_attempts()),
+            error: tag.last_error().map(ToString::to_string),
+            tenant: tag.tenant().map(|tenant| self.show_tenant(tenant)),
+            waits_for: None,
+            wait_left: None,
+            timestamp_ms: message.timestamp_ms(),
+        }
     }
 
     /// Applies an action to a blocked key. A ticket that has been open for the `overdue` duration

@@ -10,14 +10,16 @@ use std::time::{Duration, Instant};
 use keylane_source::{Offset, QueueId};
 
 use crate::control::TenantState;
+use crate::pipeline::flow::admission::Flow;
 use crate::pipeline::in_memory;
 use crate::pipeline::shard::Shard;
 use crate::pipeline::shard::in_flight::{Active, InFlight};
 use crate::pipeline::shard::lane::{Lane, LaneState, Reason, Wait};
 use crate::pipeline::shared::chunk::Tag;
 use crate::pipeline::shared::epoch::Epoch;
+use crate::time::LONGEST;
 
-/// The time that a stalled call gets to notice its cancellation.
+/// The time that a stalled or timed-out call gets to notice its cancellation.
 pub(crate) const CANCEL_GRACE: Duration = Duration::from_millis(500);
 
 /// A message that has failed this often is not expected to finish. The limit is this high because
@@ -65,13 +67,11 @@ pub(crate) struct LevelScan {
 pub(crate) struct Grace {
     pub(crate) began: Instant,
     /// A dead letter that had already been in flight for this long when the revocation began gets
-    /// only [`CANCEL_GRACE`]. So does a call or ticket, if there is a call timeout.
+    /// only [`CANCEL_GRACE`].
     pub(crate) stalled_after: Duration,
-    /// The time to wait for calls and tickets.
-    pub(crate) calls: Duration,
-    /// Without a call timeout, a stalled call may be healthy, and must not overlap with the next
-    /// owner's.
-    pub(crate) has_call_timeout: bool,
+    /// Calls and tickets are awaited until they have timed out. Without a timeout, even a stalled
+    /// call may be healthy, and must not overlap with the next owner's.
+    pub(crate) call_timeout: Option<Duration>,
     pub(crate) letters: Duration,
 }
 
@@ -215,18 +215,30 @@ impl InFlight {
         queue: QueueId,
         grace: Grace,
     ) -> Option<(Instant, &'static str)> {
+        let Grace { began, stalled_after, call_timeout, letters } = grace;
         let own = self.messages().filter(|active| active.epoch.queue == queue);
-        let time = |active: Active<'_>| {
-            let has_stalled = grace.began >= active.since + grace.stalled_after;
-            match (active.letter.is_some(), has_stalled) {
-                (true, true) => (CANCEL_GRACE.min(grace.calls), "stall_after"),
-                (true, false) => (grace.letters, "revoke_timeout"),
-                (false, true) if grace.has_call_timeout => {
-                    (CANCEL_GRACE.min(grace.calls), "call_timeout")
-                }
-                (false, _) => (grace.calls, "call_timeout"),
+        let until = |active: Active<'_>| match (active.letter, call_timeout) {
+            (Some(_), _) if began >= active.since + stalled_after => {
+                (began + CANCEL_GRACE, "stall_after")
             }
+            (Some(_), _) => (began + letters, "revoke_timeout"),
+            (None, Some(timeout)) => (overdue_at(active.since, timeout, began), "call_timeout"),
+            (None, None) => (began + LONGEST, "call_timeout"),
         };
-        own.map(time).max().map(|(time, setting)| (grace.began + time, setting))
+        own.map(until).max()
     }
+
+    /// Returns whether all work in flight consists of calls and tickets that have timed out, and
+    /// have ignored their cancellation at the time `cancelled_at`.
+    pub(crate) fn is_overdue(&self, flow: &Flow, cancelled_at: Instant, now: Instant) -> bool {
+        self.messages().all(|active| {
+            let is_over = |timeout| now >= overdue_at(active.since, timeout, cancelled_at);
+            active.letter.is_none() && flow.timeout_of(active.message).is_some_and(is_over)
+        })
+    }
+}
+
+/// Returns when a handover stops waiting for a call that started at `since`.
+fn overdue_at(since: Instant, timeout: Duration, cancelled_at: Instant) -> Instant {
+    (since + timeout).max(cancelled_at) + CANCEL_GRACE
 }

@@ -199,7 +199,7 @@ impl Reports<'_> {
             }
             Reason::Resend(letter) => Some((lane.head.as_deref()?, letter.error.as_ref())),
             Reason::OverBudget
-            | Reason::Watching(Watch::Malformed { .. })
+            | Reason::Watching(Watch::Malformed { .. } | Watch::Rejected { .. })
             | Reason::Postponed
             | Reason::Throttled(_)
             | Reason::Isolation => None,

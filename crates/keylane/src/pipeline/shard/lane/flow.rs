@@ -42,9 +42,8 @@ impl Lane {
     /// one whose turn has come.
     pub(in crate::pipeline::shard) fn is_over_budget(&self) -> bool {
         match self.reason() {
-            Some(reason) => {
-                matches!(reason, Reason::OverBudget | Reason::Watching(Watch::Malformed { .. }))
-            }
+            Some(Reason::Watching(watch)) => !matches!(watch, Watch::RetryAfter { .. }),
+            Some(reason) => matches!(reason, Reason::OverBudget),
             None => {
                 let Some(head) = &self.head else { return false };
                 let failure = head.tag.failure();

@@ -86,8 +86,9 @@ impl Lanes {
             let last = *self.ready.back()?;
             let has_choice = !oldest_first && self.ready.len() > 1;
             let latest = has_choice && self.length(last) > self.length(first);
-            let at = if latest { self.ready.pop_back() } else { self.ready.pop_front() }?;
+            let at = if latest { self.pop_last_in_rotation() } else { self.ready.pop_front() }?;
             if self.claim(at) {
+                self.keys[self.lanes[at.slot].key].served_epoch = at.epoch;
                 return Some(at);
             }
         }

@@ -15,11 +15,11 @@ impl Lanes {
         self.ready.front().map_or(Batching::Normal, |&at| self.batching(at))
     }
 
-    /// Returns whether the lane starts with part of a failed batch, and so goes before new
+    /// Returns whether the lane resumes a split or interrupted call, and so goes before new
     /// messages. That does not apply to messages that had failed before. Such messages alternate
     /// with new messages instead. Otherwise a few bad messages could occupy the shard indefinitely.
     pub(in crate::pipeline::shard) fn is_urgent(&self, at: LaneRef) -> bool {
-        self.first_of(at).is_some_and(|it| it.batching.is_part() && it.tag.last_error().is_none())
+        self.first_of(at).is_some_and(|it| it.resumes_call() && it.tag.last_error().is_none())
     }
 
     pub(in crate::pipeline::shard) fn has_urgent(&self) -> bool {

@@ -73,6 +73,9 @@ pub(in crate::pipeline::shard) enum Watch {
     /// The message has been malformed since this time. It waits for a token of the dead-letter
     /// budget. `failed_at` is the end of the message's last call.
     Malformed { since: Instant, failed_at: Instant },
+    /// The message has been rejected since this time, and waits for a token too. Its backoff precedes
+    /// the first check.
+    Rejected { since: Instant },
     /// The service has asked for no calls until this time. If another call succeeds, the request is
     /// assumed to have come from only one instance of the service, and the wait ends.
     RetryAfter { until: Instant },

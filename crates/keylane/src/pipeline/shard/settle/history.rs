@@ -26,7 +26,7 @@ impl Shard {
                 }
             }
         }
-        if !self.settings.failure.is_limited() {
+        if !self.flow.shared.limits_failures {
             return;
         }
         let openings = self.flow.view.openings;

@@ -15,6 +15,7 @@ use crate::pipeline::shard::held::Held;
 use crate::pipeline::shard::lane::{Lane, Reason, Watch};
 use crate::pipeline::shard::resolution::{Cause, Refusal};
 use crate::pipeline::shard::retry::{MALFORMED_CHECK_MAX, Retry, malformed_delay};
+use crate::pipeline::shared::claim::Claim;
 use crate::pipeline::shared::failure::{Candidacy, Input};
 
 /// How often a message checks whether other calls succeed, while it waits for a delay that the
@@ -67,7 +68,7 @@ impl Resolver<'_> {
             error: Arc::clone(&error),
             is_rejected: matches!(cause, Cause::Rejected),
             is_excused,
-            limits: self.limits(&held.tag),
+            limits: self.limits(&held),
         });
         let Some(backoff) = retry.and_then(Retry::delay) else {
             return self.exhaust(held, Failure::of(error));
@@ -83,7 +84,8 @@ impl Resolver<'_> {
                     again_in: backoff,
                     error,
                 });
-                (!is_excused).then(|| Reason::OverBudget.until(now + backoff))
+                let watch = Watch::Rejected { since: held.tag.failed_at().unwrap_or(now) };
+                (!is_excused).then(|| Reason::Watching(watch).until(now + backoff))
             }
             Cause::Unavailable { retry_after } => {
                 self.out.events.push(Event::Excused { queue, offset, key, error, panicked: false });
@@ -115,7 +117,7 @@ impl Resolver<'_> {
         }
         let (queue, offset, key) = self.settings.name(&held);
         let error = reason.to_string();
-        let limits = self.limits(&held.tag);
+        let limits = self.limits(&held);
         let retry = held.tag.apply(Input::Malformed { error: reason, limits });
         let again_in =
             retry.and_then(Retry::delay).expect("a malformed message is never exhausted");
@@ -132,15 +134,29 @@ impl Resolver<'_> {
     fn is_malformed_due(&self, held: &Held, since: Instant, failed_at: Instant) -> bool {
         let now = self.now;
         let Some(claim) = held.tag.claim() else { return true };
-        if claim.has_peer_recovered()
-            || self.flow.shared.reserve_token(&held.message, claim, &held.epoch)
-        {
+        if self.can_end_wait(Ground::Malformed, held, claim) {
             return true;
         }
         // Truly invalid messages may take every token, so do not depend on one.
-        let longest = self.settings.failure.backoff_max.max(MALFORMED_CHECK_MAX);
-        (now >= failed_at + longest && claim.has_topic_succeeded())
+        let longest = self.settings.failure_of(&held.message).backoff_max.max(MALFORMED_CHECK_MAX);
+        (now >= failed_at + longest && claim.has_topic_succeeded() && claim.take_recheck())
             || (now >= since + MALFORMED_CHECK_MAX && held.epoch.readable.take_turn(now))
+    }
+
+    /// Returns whether a rejected message is due for another call, now that its backoff is over.
+    /// Only calls that would displace successful ones are rationed.
+    fn is_rejected_due(&self, held: &Held) -> bool {
+        let Some(claim) = held.tag.claim() else { return true };
+        !claim.has_topic_succeeded()
+            || self.can_end_wait(Ground::Rejected, held, claim)
+            || claim.take_recheck()
+            || held.epoch.readable.take_turn(self.now)
+    }
+
+    /// Returns whether the next call is likely to succeed, or has a token for its dead letter.
+    fn can_end_wait(&self, ground: Ground, held: &Held, claim: &Claim) -> bool {
+        claim.has_peer_recovered()
+            || self.flow.shared.reserve_token(ground, (&held.message, claim, &held.epoch))
     }
 
     /// Checks, without a call, whether a message's wait is over.
@@ -150,11 +166,15 @@ impl Resolver<'_> {
             return self.lanes.requeue(held, None); // The ended epoch or the rule applies next.
         }
         let wait = match watch {
-            Watch::Malformed { since, failed_at } => {
-                let is_due = self.is_malformed_due(&held, since, failed_at);
-                let waited = now.saturating_duration_since(since);
-                let delay = (!is_due).then(|| malformed_delay(waited, self.random));
-                delay.map(|delay| Reason::Watching(watch).until(now + delay))
+            Watch::Malformed { since, failed_at }
+                if self.is_malformed_due(&held, since, failed_at) =>
+            {
+                None
+            }
+            Watch::Rejected { .. } if self.is_rejected_due(&held) => None,
+            Watch::Malformed { since, .. } | Watch::Rejected { since } => {
+                let delay = malformed_delay(now.saturating_duration_since(since), self.random);
+                Some(Reason::Watching(watch).until(now + delay))
             }
             Watch::RetryAfter { until } if now >= until || self.has_worked_since_failure(&held) => {
                 None

@@ -17,7 +17,6 @@ use crate::pipeline::shard::lane::{Lanes, Letter, Reason, Wait};
 use crate::pipeline::shard::resolution::{Resolution, Scope};
 use crate::pipeline::shard::retry::{Random, Retry};
 use crate::pipeline::shard::{Shard, ShardSettings, ShardStats};
-use crate::pipeline::shared::chunk::Tag;
 use crate::pipeline::shared::effects::Effects;
 use crate::pipeline::shared::failure::{Exhaustion, Input, Limits};
 use crate::time::LONGEST;
@@ -151,20 +150,26 @@ impl Resolver<'_> {
         self.dispose(held, Fate::DeadLetter(reason));
     }
 
-    pub(super) fn limits(&mut self, tag: &Tag) -> Limits<'_> {
+    pub(super) fn limits(&mut self, held: &Held) -> Limits<'_> {
         let now = self.now;
-        let outage_time = self.flow.shared.outage_time_of(tag, now);
-        Limits { policy: &self.settings.failure, random: self.random, outage_time, now }
+        let outage_time = self.flow.shared.outage_time_of(&held.tag, now);
+        Limits {
+            policy: self.settings.failure_of(&held.message),
+            random: self.random,
+            outage_time,
+            now,
+        }
     }
 
     /// Counts a failed attempt, then schedules the retry or handles the exhausted message.
     pub(super) fn fail(&mut self, mut held: Held, failure: Failure) {
         let Failure { error, requested_delay, panicked } = failure;
+        let limits = self.limits(&held);
         let retry = held.tag.apply(Input::Failed {
             error: Arc::clone(&error),
             requested_delay,
             earlier_attempts: held.message.broker_redeliveries(),
-            limits: self.limits(&held.tag),
+            limits,
         });
         self.stats.failed += 1;
         self.stats.panicked(panicked);
@@ -207,7 +212,7 @@ impl Resolver<'_> {
             Exhaustion::Excused => Fate::Retry(Some(Reason::Backoff.until(now))),
             Exhaustion::OverBudget | Exhaustion::TopicDown => {
                 let (queue, offset, key) = self.settings.name(&held);
-                let longest = self.settings.failure.delay(u32::MAX, self.random);
+                let longest = self.settings.failure_of(&held.message).delay(u32::MAX, self.random);
                 let again_in = longest.max(requested_delay.unwrap_or_default()).min(LONGEST);
                 self.out.events.push(Event::OverBudget {
                     queue,
@@ -230,9 +235,9 @@ impl Resolver<'_> {
         if let Some(claim) = held.tag.claim() {
             claim.release();
         }
-        let ShardSettings { failure, refused, has_sink, .. } = *self.settings;
+        let ShardSettings { refused, has_sink, .. } = *self.settings;
         let phase = held.epoch.phase();
-        let exhausted = failure.exhausted;
+        let exhausted = self.settings.failure_of(&held.message).exhausted;
         match decide(fate, phase, self.is_draining, Policy { exhausted, refused, has_sink }) {
             Disposition::Requeue(wait) => self.lanes.requeue(held, wait),
             Disposition::Skip(reason) => self.skip(&held, reason),
@@ -307,7 +312,7 @@ impl Resolver<'_> {
         }
         letter.failures = letter.failures.saturating_add(1);
         letter.error = Some(error.to_string());
-        let delay = self.settings.failure.delay(letter.failures, self.random);
+        let delay = self.settings.failure_of(&held.message).delay(letter.failures, self.random);
         let again_in = Some(delay);
         self.out.events.push(Event::DeadLetterFailed { queue, offset, key, error, again_in });
         self.retry(held, Some(Reason::Resend(Box::new(letter)).until(self.now + delay)));

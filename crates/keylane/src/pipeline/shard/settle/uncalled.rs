@@ -46,8 +46,8 @@ impl Resolver<'_> {
         let (queue, offset, key) = self.settings.name(&held);
         self.out.events.push(Event::CrashBlamed { queue, offset, key });
         let error: Arc<str> = CRASHED.into();
-        let is_held =
-            self.settings.failure.exhausted == Exhausted::DeadLetter && !self.settings.has_sink;
+        let exhausted = self.settings.failure_of(&held.message).exhausted;
+        let is_held = exhausted == Exhausted::DeadLetter && !self.settings.has_sink;
         let crashes = if is_held { 0 } else { 2 };
         held.tag.apply(Input::Crashed { error: Arc::clone(&error), crashes });
         let fate = if is_held { Fate::Retry(Some(Wait::Refused)) } else { Fate::Exhausted(error) };

@@ -85,8 +85,8 @@ impl Backlog {
         self.waiting.push_back(held);
     }
 
-    pub(super) fn pop(&mut self, host: TenantId) -> Held {
-        let held = self.waiting.pop_front().expect("its front was seen");
+    pub(super) fn remove(&mut self, position: usize, host: TenantId) -> Held {
+        let held = self.waiting.remove(position).expect("it was seen");
         match (known_tenant(&held), self.guest(known_tenant(&held))) {
             (Some(own), _) if own.id() == host => {}
             (_, Some(index)) if self.guests[index].1 > 1 => self.guests[index].1 -= 1,

@@ -157,7 +157,7 @@ fn encode(Held { message, tag, pulled_at, .. }: &Held, base: Instant, blob: &mut
     blob.put_u64_le(tag.packed());
     put_field(blob, tag.extra.as_ref().and_then(|extra| extra.key.as_deref()));
     if tag.route() == Route::Merged {
-        put_field(blob, tag.merged_lane());
+        put_field(blob, tag.allocated_lane());
     }
     blob.put_u8(tag.tenant().is_some().into());
     if let Some(tenant) = tag.tenant() {
@@ -189,7 +189,7 @@ fn decode(blob: &mut &[u8], run: &Run, base: Instant, last: &mut Option<Tenant>)
         last.take_if(|last| last.known_name() != name.as_deref());
         last.get_or_insert_with(|| Tenant::new(name.as_deref(), id)).clone()
     });
-    let extra = (key.is_some() || is_merged || tenant.is_some())
+    let extra = (key.is_some() || lane.is_some() || tenant.is_some())
         .then(|| Arc::new(Extra { key, lane, tenant, ..Extra::default() }));
     let key = get_field(blob);
     let payload = get_field(blob);

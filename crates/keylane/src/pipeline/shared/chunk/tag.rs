@@ -24,14 +24,17 @@ pub(crate) const NO_KEY: &[u8] = b"__nokey";
 pub(crate) struct Tag {
     /// Rarely needed data. A tenant's messages share one allocation, which is copied on write.
     pub(crate) extra: Option<Arc<Extra>>,
-    /// Failed attempts (31 bits), [`STATE`] (1), [`KeySpan`] (20), route (3), index in page (9).
+    /// Failed attempts (30 bits), [`STATE`] (1), [`LANE_IN_KEY`] (1), [`KeySpan`] (20), route (3),
+    /// index in page (9).
     packed: u64,
 }
 
 const ROUTE_SHIFT: u32 = 9;
 const SPAN_SHIFT: u32 = ROUTE_SHIFT + 3;
+/// The flag for a span that is the lane's name in the message's key, and not a key in the payload.
+const LANE_IN_KEY: u64 = 1 << u32::BITS;
 /// The flag for a message that holds its key's complete state, which `newest_per_key` may replace.
-const STATE: u64 = 1 << u32::BITS;
+const STATE: u64 = LANE_IN_KEY << 1;
 /// The increment of `Tag::packed` for one failed attempt.
 const ATTEMPT: u64 = STATE << 1;
 const _: () = assert!(PAGE_MESSAGES <= 1 << ROUTE_SHIFT);
@@ -43,7 +46,7 @@ pub(crate) struct Target {
     /// The index of the router's outbox. In key-sharded mode, this is also the shard's index.
     pub(crate) outbox: usize,
     pub(crate) route: Route,
-    /// The [`KeySpan`] and the [`STATE`] flag, at the same bit positions as in `Tag::packed`.
+    /// The [`KeySpan`] and the flags, at the same bit positions as in `Tag::packed`.
     packed: u64,
     pub(crate) extra: Option<Arc<Extra>>,
 }
@@ -59,6 +62,13 @@ impl Target {
 
     pub(crate) fn set_span(&mut self, span: KeySpan) {
         self.packed |= span.bits() << SPAN_SHIFT;
+    }
+
+    /// Names the lane by a part of the message's own key.
+    pub(crate) fn with_lane_in_key(mut self, lane: KeySpan) -> Self {
+        self.set_span(lane);
+        self.packed |= LANE_IN_KEY;
+        self
     }
 
     pub(crate) fn mark_as_state(&mut self) {
@@ -88,7 +98,8 @@ pub(crate) enum Route {
     Custom,
     /// The user's routing function failed. The error is in [`Extra::error`].
     Unroutable,
-    /// Like `Key` or `Custom`, but `order_by` or the source has named the lane, in [`Extra::lane`].
+    /// Like `Key` or `Custom`, but `order_by` or the source has named the lane. The name is in the
+    /// [`KeySpan`] or in [`Extra::lane`].
     Merged,
     /// Like `Key`, but the source's default order has put the message in its queue's lane.
     KeyOfQueue,
@@ -97,7 +108,7 @@ pub(crate) enum Route {
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Extra {
     pub(crate) key: Option<Bytes>,
-    /// The lane name that `order_by` or the source's default order returned.
+    /// The lane name that `order_by` or the source's default order returned, unless it has a span.
     pub(crate) lane: Option<Box<[u8]>>,
     pub(crate) tenant: Option<Tenant>,
     /// The error of the user's routing function.
@@ -251,10 +262,19 @@ impl Tag {
         self.extra.as_ref()?.tenant.as_ref()
     }
 
+    fn span(&self) -> KeySpan {
+        KeySpan::from_bits(self.packed >> SPAN_SHIFT)
+    }
+
+    fn has_lane_in_key(&self) -> bool {
+        self.packed & LANE_IN_KEY != 0
+    }
+
     /// Returns the key that the user's `route_by` function produced, if any.
     #[inline]
     pub(crate) fn custom_key<'a>(&'a self, message: &'a Message) -> Option<&'a [u8]> {
-        let in_payload = KeySpan::from_bits(self.packed >> SPAN_SHIFT).key(message);
+        let in_payload =
+            self.span().slice(|| message.payload().filter(|_| !self.has_lane_in_key()));
         in_payload.or_else(|| self.extra.as_ref()?.key.as_deref())
     }
 
@@ -267,9 +287,9 @@ impl Tag {
         }
     }
 
-    /// Returns the lane name that `order_by` or the source's default order produced, if any.
+    /// Returns the name of a [merged](Route::Merged) lane, unless the message's key contains it.
     #[inline]
-    pub(crate) fn merged_lane(&self) -> Option<&[u8]> {
+    pub(crate) fn allocated_lane(&self) -> Option<&[u8]> {
         self.extra.as_ref()?.lane.as_deref()
     }
 
@@ -324,7 +344,8 @@ impl Tag {
             Route::Spread => return LaneName::Alone(epoch.queue, message.offset()),
             Route::Unroutable => return LaneName::Unroutable(epoch.queue, message.offset()),
             Route::Custom => self.custom_key(message),
-            Route::Merged => self.merged_lane(),
+            Route::Merged if self.has_lane_in_key() => self.span().slice(|| message.key()),
+            Route::Merged => self.allocated_lane(),
         };
         LaneName::Key(key.unwrap_or(NO_KEY))
     }
@@ -366,6 +387,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_lane_in_the_key_is_no_routing_key() {
+        let queue = QueueId::new("t", 0);
+        let key = &br#"{"id":7}"#[..];
+        let message = Message::new(queue, Offset::ZERO).with_key(key).with_payload("a payload");
+        let lane = KeySpan::find(b"7", key).unwrap();
+        let tag = Target::new(0, Route::Merged).with_lane_in_key(lane).into_tag(0);
+        let epoch = Epoch::new(queue, 1, 0, None);
+        assert_eq!(tag.lane_name(&message, &epoch), LaneName::Key(&b"7"[..]));
+        assert_eq!(tag.own_name(&message, &epoch), LaneName::Key(key));
+        assert_eq!((tag.custom_key(&message), tag.is_state()), (None, false));
+    }
+
+    #[test]
     fn a_tag_keeps_its_parts_apart() {
         let mut tag = Tag::new(Route::Unroutable, 511, None);
         for _ in 0..3 {
@@ -376,7 +410,7 @@ mod tests {
         tag.apply(Input::Dismissed);
         assert_eq!(
             (tag.failed_attempts(), tag.route(), tag.bit()),
-            (u32::MAX / 2, Route::Unroutable, 511)
+            (u32::MAX / 4, Route::Unroutable, 511)
         );
         tag.apply(Input::Outage);
         assert!(tag.extra.is_none(), "a count needs no allocation");

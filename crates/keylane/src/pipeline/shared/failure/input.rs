@@ -86,7 +86,7 @@ pub(crate) struct Suspicion {
     pub(crate) is_suspect: bool,
     /// Whether another call of its topic started and succeeded between the message's last two
     /// failures.
-    pub(crate) is_witnessed: bool,
+    pub(crate) fails_alone: bool,
     /// Whether the message has failed during an outage of its topic, and not since.
     pub(crate) is_topic_down: bool,
     /// Whether the message's tenant was down at its last failure, while others worked.
@@ -127,7 +127,7 @@ impl Suspicion {
         last_failure: None,
         fetched_at: None,
         is_suspect: false,
-        is_witnessed: false,
+        fails_alone: false,
         is_topic_down: false,
         is_tenant_down: false,
         is_abandoned: false,

@@ -92,7 +92,7 @@ fn a_postponement_does_not_count() {
 fn a_refusal_uses_no_attempt_and_expires_only_beside_a_success() {
     let mut rig = Rig::new();
     assert_eq!([rig.at(0, unavailable), rig.at(60, unavailable)], [AGAIN; 2]);
-    rig.observe(|observation| observation.suspicion.is_witnessed = true);
+    rig.observe(|observation| observation.suspicion.fails_alone = true);
     assert_eq!(rig.at(61, rejected), AGAIN);
     assert_eq!((rig.attempts, rig.state.last_result()), (0, LastResult::Rejected));
     assert_eq!((rig.at(62, unavailable), rig.attempts), (EXHAUSTED, 1));

@@ -43,7 +43,7 @@ fn one_command_frees_keys_that_invalid_messages_block() {
         for (keys, invalid) in [(0, BURST + 1), (10, 300)] {
             let (topic, consumer, all) = blocked(keys, invalid, refuse);
             let what = problem(&consumer, ProblemKind::DeadLetterBudget);
-            assert!(what.contains("`Consumer::lift_dead_letter_budget`"), "{what}");
+            assert!(what.contains("`keylane lift-budget`"), "{what}");
             assert!(what.contains("`keylane lift-budget`") && what.contains("no such"), "{what}");
             let_waiting_messages_be_checked();
             let metrics = consumer.metrics();

@@ -32,6 +32,7 @@ impl Database {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn waiting_messages_succeed_once_the_cause_is_gone() {
     for via in ALL {
         let (topic, database) = (Topic::new(), Database::default());
@@ -48,6 +49,7 @@ fn waiting_messages_succeed_once_the_cause_is_gone() {
 }
 
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn messages_that_block_every_key_are_called_again() {
     let (topic, database) = (Topic::new(), Database::default());
     topic.send("key", BURST + 5);
@@ -82,6 +84,7 @@ fn a_later_decodable_message_gives_up_none_that_is_decodable_too() {
 
 /// A message waits beyond the burst, and then fails once with an ordinary error.
 #[test]
+#[ignore = "long: cargo xtask ci --only scenarios"]
 fn the_wait_neither_kills_the_key_nor_counts_towards_give_up_after() {
     const GIVE_UP_AFTER: std::time::Duration = SECOND;
     let limits: [fn(ConsumerBuilder) -> ConsumerBuilder; 2] = [

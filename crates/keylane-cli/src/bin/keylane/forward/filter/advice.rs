@@ -5,7 +5,7 @@ use std::sync::Arc;
 use keylane_service::Message;
 use serde_json::Value;
 
-use super::drift::{Change, Drift};
+use super::drift::Drift;
 use super::{Condition, Filter, Subject, escape};
 use crate::forward::misses::{Level, Mismatch, Misses};
 
@@ -21,7 +21,7 @@ pub(super) const FIX_OR_DECLARE: &str =
 const POINTER_BYTES_MAX: usize = 200;
 
 /// Statistics on how the filter has matched the messages of one topic.
-pub(super) struct Evidence {
+pub(super) struct FilterStats {
     passed: Misses,
     /// The statistics of each condition, in the order of the filter's conditions.
     subjects: Vec<Seen>,
@@ -35,31 +35,31 @@ struct Seen {
     spellings: Vec<(String, Misses)>,
 }
 
-impl Evidence {
-    /// Records a message's value for the condition at `index`. Returns whether a mismatch should
-    /// now be reported.
+impl FilterStats {
+    /// Records a message's value for the condition at `index`.
     pub(super) fn record_value(
         &self,
         index: usize,
         value: Option<&[u8]>,
         names: impl FnOnce() -> Vec<Vec<u8>>,
-    ) -> bool {
+    ) {
         let Seen { present, spellings, .. } = &self.subjects[index];
-        let is_due = present.record(value.is_some(), names);
-        let Some(value) = value.and_then(|it| str::from_utf8(it).ok()) else { return is_due };
+        present.record(value.is_some(), names);
+        let Some(value) = value.and_then(|it| str::from_utf8(it).ok()) else { return };
         let exact = spellings.iter().find(|it| it.0 == value);
         let similar = exact.or_else(|| spellings.iter().find(|it| folded(&it.0).eq(folded(value))));
-        similar.is_some_and(|(_, misses)| misses.record(exact.is_some(), Vec::new))
+        if let Some((_, misses)) = similar {
+            misses.record(exact.is_some(), Vec::new);
+        }
     }
 
     pub(super) fn drift(&self, index: usize) -> &Drift {
         &self.subjects[index].drift
     }
 
-    /// Records whether a message passed the whole filter. Returns whether a mismatch should now be
-    /// reported.
-    pub(super) fn record_result(&self, has_passed: bool) -> bool {
-        self.passed.record(has_passed, Vec::new)
+    /// Records whether a message passed the whole filter.
+    pub(super) fn record_result(&self, has_passed: bool) {
+        self.passed.record(has_passed, Vec::new);
     }
 }
 
@@ -81,7 +81,7 @@ impl Subject {
 }
 
 impl Filter {
-    pub(super) fn evidence_of(&self, topic: &'static str) -> Arc<Evidence> {
+    pub(super) fn evidence_of(&self, topic: &'static str) -> Arc<FilterStats> {
         if let Some(evidence) = self.evidence.read().get(topic) {
             return Arc::clone(evidence);
         }
@@ -91,7 +91,7 @@ impl Filter {
             Seen { present: Misses::default(), drift: Drift::default(), spellings }
         };
         let subjects = self.conditions.values().map(seen).collect();
-        let evidence = Arc::new(Evidence { passed: Misses::default(), subjects });
+        let evidence = Arc::new(FilterStats { passed: Misses::default(), subjects });
         Arc::clone(self.evidence.write().entry(topic).or_insert(evidence))
     }
 
@@ -102,7 +102,7 @@ impl Filter {
         topics.into_iter().flat_map(|topic| self.mismatches_of(topic, min)).collect()
     }
 
-    pub(super) fn mismatches_of(&self, topic: &'static str, min: u64) -> Vec<Mismatch> {
+    fn mismatches_of(&self, topic: &'static str, min: u64) -> Vec<Mismatch> {
         let evidence = self.evidence_of(topic);
         let skipped = evidence.passed.at_least(min);
         // If no message has passed the filter, report every condition that may be the cause, even
@@ -112,10 +112,11 @@ impl Filter {
             if self.is_rare { (Level::Expected, FIX_UNLESS_RARE) } else { (level, fix) }
         };
         let effect = skipped.map(|count| format!("the filter has passed none of {count} messages"));
-        let mismatch = |cause: Option<String>, (level, fix), has_skipped: bool| {
+        let mismatch = |subject, cause: Option<String>, (level, fix), has_skipped: bool| {
             let parts = Vec::from_iter(effect.clone().into_iter().chain(cause));
             let replay = (has_skipped || skipped.is_some()).then_some(topic);
             Mismatch {
+                subject,
                 what: format!("{topic}: {}", parts.join("; ")),
                 logged: None,
                 fix,
@@ -146,22 +147,49 @@ impl Filter {
             } else if skipped.is_some() && condition.one_of.iter().any(|it| is_list(it)) {
                 (LITERAL.to_owned(), unless_rare(Level::Mistake, FIX))
             } else if let Some(change) = seen.drift.change() {
-                let (count, what) = match change {
-                    Change::Absent(count) => (count, "lack"),
-                    Change::OtherValues(count) => (count, "have new values in"),
-                };
                 let cause = format!(
-                    "since its last match, the filter has skipped about {count} messages that {what} \
-                     the {kind} {name:?}, so the producer may have changed"
+                    "since its last match, the filter has skipped {change} the {kind} {name:?}, so \
+                     the producer may have changed"
                 );
                 (cause, unless_rare(Level::Suspicious, FIX_OR_DECLARE))
             } else {
                 continue;
             };
-            found.push(mismatch(Some(cause), verdict, is_required));
+            found.push(mismatch(
+                format!("{topic} {kind} {name}"),
+                Some(cause),
+                verdict,
+                is_required,
+            ));
         }
         if found.is_empty() && skipped.is_some() {
-            found.push(mismatch(None, unless_rare(Level::Suspicious, FIX_OR_DECLARE), true));
+            let verdict = unless_rare(Level::Suspicious, FIX_OR_DECLARE);
+            found.push(mismatch(topic.to_owned(), None, verdict, true));
+        }
+        found
+    }
+
+    /// Returns the conditions that had stopped matching, and have matched again since the last call.
+    /// In a backlog, that can take less time than there is between two reviews of the problems.
+    pub(in crate::forward) fn take_ended_changes(&self) -> Vec<Mismatch> {
+        let mut found = Vec::new();
+        for (topic, evidence) in &*self.evidence.read() {
+            for (subject, seen) in self.conditions.keys().zip(&evidence.subjects) {
+                let Some(change) = seen.drift.take_ended_change() else { continue };
+                let (kind, name) = subject.describe();
+                let what = format!(
+                    "{topic}: the filter matches again, after it has skipped {change} the {kind} \
+                     {name:?}"
+                );
+                found.push(Mismatch {
+                    subject: what.clone(),
+                    what,
+                    logged: None,
+                    fix: "if those messages were meant for the endpoint, correct the filter",
+                    level: Level::Expected,
+                    replay: Some(topic),
+                });
+            }
         }
         found
     }
@@ -184,6 +212,7 @@ impl Filter {
                     let what = format!("no sampled message has {value:?} in the {kind} {name:?}");
                     let fix = if is_list(value) { LITERAL } else { FIX_UNLESS_RARE };
                     found.push(Mismatch {
+                        subject: format!("{kind} {name}"),
                         what,
                         logged: None,
                         fix,

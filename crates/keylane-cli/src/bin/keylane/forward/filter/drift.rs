@@ -7,6 +7,7 @@
 //! Calls run in any order, so "before" and "after" refer to the messages' timestamps and offsets.
 
 use std::collections::HashMap;
+use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use keylane_service::Message;
@@ -39,9 +40,20 @@ fn moment(message: &Message) -> Moment {
 }
 
 /// What has replaced the messages that matched, with the number of skipped messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Change {
     Absent(u64),
     OtherValues(u64),
+}
+
+/// Describes the skipped messages. The name of the header or field must follow.
+impl fmt::Display for Change {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Absent(count) => write!(f, "about {count} messages that lack"),
+            Self::OtherValues(count) => write!(f, "about {count} messages that have new values in"),
+        }
+    }
 }
 
 /// The history of one condition in one topic.
@@ -57,7 +69,7 @@ pub(super) struct Drift {
 struct Skipped {
     by_names: Kinds,
     by_value: Kinds,
-    is_reported: bool,
+    latest_change: Option<Change>,
 }
 
 /// The kinds by their hashes. `None` stands for all beyond [`KINDS_MAX`].
@@ -82,48 +94,49 @@ impl Default for Drift {
     }
 }
 
-/// Each `record` method returns whether a change should now be reported.
 impl Drift {
-    pub(super) fn record_match(&self, message: &Message) -> bool {
+    pub(super) fn record_match(&self, message: &Message) {
         let moment = moment(message);
         self.oldest_match.fetch_min(moment, Relaxed);
         // The skipped messages may all have overtaken the first match.
-        let is_first = self.newest_match.fetch_max(moment, Relaxed) == 0;
-        is_first && self.becomes_due(&mut self.skipped.lock())
+        if self.newest_match.fetch_max(moment, Relaxed) == 0 {
+            self.remember_change(&mut self.skipped.lock());
+        }
     }
 
-    pub(super) fn record_other_value(&self, message: &Message, value: &[u8]) -> bool {
+    pub(super) fn record_other_value(&self, message: &Message, value: &[u8]) {
         let hash = xxh3_64(value);
         let moment = moment(message);
         let mut skipped = self.skipped.lock();
         skipped.by_value.add(hash, moment, 1, self.newest_match.load(Relaxed));
-        self.becomes_due(&mut skipped)
+        self.remember_change(&mut skipped);
     }
 
-    pub(super) fn record_absence(
-        &self,
-        message: &Message,
-        names: impl FnOnce() -> Vec<Vec<u8>>,
-    ) -> bool {
+    pub(super) fn record_absence(&self, message: &Message, names: impl FnOnce() -> Vec<Vec<u8>>) {
         let weight = if self.absences.fetch_add(1, Relaxed) < LISTED_FIRST { 1 } else { STRIDE };
         // Choose at random, because kinds may alternate with any period.
         if fastrand::u64(..weight) != 0 {
-            return false;
+            return;
         }
         let hash = xxh3_64(&names().join(&0));
         let moment = moment(message);
         let mut skipped = self.skipped.lock();
         skipped.by_names.add(hash, moment, weight, self.newest_match.load(Relaxed));
-        self.becomes_due(&mut skipped)
+        self.remember_change(&mut skipped);
     }
 
     pub(super) fn change(&self) -> Option<Change> {
         self.judge(&self.skipped.lock())
     }
 
-    fn becomes_due(&self, skipped: &mut Skipped) -> bool {
-        let has_changed = self.judge(skipped).is_some();
-        !std::mem::replace(&mut skipped.is_reported, has_changed) && has_changed
+    /// Returns a change that a later match has ended, once.
+    pub(super) fn take_ended_change(&self) -> Option<Change> {
+        let mut skipped = self.skipped.lock();
+        if self.judge(&skipped).is_some() { None } else { skipped.latest_change.take() }
+    }
+
+    fn remember_change(&self, skipped: &mut Skipped) {
+        skipped.latest_change = self.judge(skipped).or(skipped.latest_change);
     }
 
     fn judge(&self, skipped: &Skipped) -> Option<Change> {
@@ -169,22 +182,38 @@ mod tests {
         Message::new(QueueId::new("t", 0), Offset::ZERO).with_timestamp_ms(minute * 60_000)
     }
 
-    /// Records 100 messages without the field. Returns how often they were due for a report.
-    fn lack_field(drift: &Drift, minute: i64) -> usize {
-        (0..100).map(|_| usize::from(drift.record_absence(&at(minute), Vec::new))).sum()
+    /// Records 100 messages without the field. Returns the change that is then detected.
+    fn lack_field(drift: &Drift, minute: i64) -> Option<Change> {
+        for _ in 0..100 {
+            drift.record_absence(&at(minute), Vec::new);
+        }
+        drift.change()
     }
 
     #[test]
-    fn a_rename_is_reported_once_after_a_rolling_deployment_and_despite_an_old_retry() {
+    fn a_rename_is_reported_after_a_rolling_deployment_and_despite_an_old_retry() {
         let drift = Drift::default();
         drift.record_match(&at(1));
         drift.record_absence(&at(600), Vec::new);
         drift.record_match(&at(610));
-        assert_eq!([611, 612].map(|minute| lack_field(&drift, minute)), [1, 0]);
+        let changes = [611, 612].map(|minute| lack_field(&drift, minute));
+        assert_eq!(changes, [Some(Change::Absent(100)), Some(Change::Absent(200))]);
         drift.record_match(&at(500));
         assert!(matches!(drift.change(), Some(Change::Absent(200))));
         drift.record_match(&at(613));
         assert!(drift.change().is_none());
+    }
+
+    #[test]
+    fn a_change_that_has_ended_is_returned_once() {
+        let drift = Drift::default();
+        drift.record_match(&at(1));
+        lack_field(&drift, 2);
+        assert_eq!(drift.take_ended_change(), None);
+        drift.record_match(&at(3));
+        drift.record_absence(&at(4), Vec::new);
+        assert_eq!(drift.take_ended_change(), Some(Change::Absent(100)));
+        assert_eq!(drift.take_ended_change(), None);
     }
 
     #[test]
@@ -193,7 +222,7 @@ mod tests {
         drift.record_match(&at(1));
         drift.record_absence(&at(600), Vec::new);
         drift.record_match(&at(660));
-        assert_eq!(lack_field(&drift, 661), 0);
+        assert_eq!(lack_field(&drift, 661), None);
     }
 
     #[test]
@@ -207,7 +236,7 @@ mod tests {
             drift.record_match(&at(10));
             lack_field(&drift, 11)
         };
-        assert_eq!([32, 33].map(reports), [1, 0]);
+        assert_eq!([32, 33].map(reports), [Some(Change::Absent(100)), None]);
     }
 
     #[test]
@@ -215,8 +244,9 @@ mod tests {
         let drift = Drift::default();
         let skip = |minute, id: u32| drift.record_other_value(&at(minute), &id.to_be_bytes());
         drift.record_match(&at(1));
-        (0..50).for_each(|id| _ = skip(2, id));
+        (0..50).for_each(|id| skip(2, id));
         drift.record_match(&at(10));
-        assert!(!(50..5_000).any(|id| skip(11, id)));
+        (50..5_000).for_each(|id| skip(11, id));
+        assert_eq!((drift.change(), drift.take_ended_change()), (None, None));
     }
 }

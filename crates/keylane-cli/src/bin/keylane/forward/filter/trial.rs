@@ -186,7 +186,14 @@ impl Trial<'_> {
                 what += &format!("; none has the {kind} {name:?}{}", present.suggest(name));
             }
         }
-        Mismatch { what, logged: None, fix: FIX_OR_DECLARE, level: Level::Mistake, replay: None }
+        Mismatch {
+            subject: "filter".to_owned(),
+            what,
+            logged: None,
+            fix: FIX_OR_DECLARE,
+            level: Level::Mistake,
+            replay: None,
+        }
     }
 }
 

@@ -1,13 +1,11 @@
 //! Turns `--until` into the bound of a rule.
-//!
-//! Producers may set event times, so a timestamp does not show when a message was sent. A bound that
-//! is not in the future therefore also has the partitions' end offsets.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
+use keylane_cli::text::printable;
 use keylane_cli::{Failure, Result};
-use keylane_service::operator::{self, split_queue};
+use keylane_service::operator::{self, Ends, split_queue};
 
 use crate::group::cell::{text, time};
 use crate::group::members::Group;
@@ -15,9 +13,6 @@ use crate::output::note;
 use crate::value;
 
 const WITHOUT_OFFSETS: &str = "use a future time such as --until +1s, which needs no offsets";
-
-/// The end offsets by partition, as far as they are known.
-type KnownEnds = BTreeMap<String, Option<u64>>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Until {
@@ -53,7 +48,7 @@ impl Until {
     pub(super) fn resolve(self, group: &Group) -> Result<operator::Until> {
         match self {
             Self::FutureMs(time_ms) => Ok(operator::Until::time(time_ms)),
-            Self::PastMs(time_ms) => Ok(operator::Until::ends(some_ends(group)?, time_ms - 1)),
+            Self::PastMs(time_ms) => existing_until(group, time_ms - 1),
             Self::End => {
                 let ends = all_ends(group)?;
                 let as_of_ms = latest_time(group);
@@ -74,39 +69,23 @@ fn latest_time(group: &Group) -> i64 {
     of_members.fold(Timestamp::now().as_millisecond(), i64::max)
 }
 
-/// Returns the ends that the members report. With `asks_broker`, it adds the broker's, which are
-/// current and include the partitions without an owner.
-fn known_ends(group: &Group, asks_broker: bool) -> KnownEnds {
-    let reported = group.partitions().into_iter();
-    let mut known: KnownEnds =
-        reported.map(|(_, partition)| (partition.queue.clone(), partition.end)).collect();
-    if asks_broker {
-        for partition in group.look_up([]).into_iter().chain(group.unowned()) {
-            let end = known.entry(partition.queue).or_default();
-            *end = partition.end.max(*end);
-        }
-    }
-    known
+fn reported_ends(group: &Group) -> Ends {
+    Ends::reported(group.partitions().into_iter().map(|(_, partition)| partition))
 }
 
-/// Returns the end offsets that are known, so that a rule can be added while part of the group is
-/// down.
-fn some_ends(group: &Group) -> Result<BTreeMap<String, u64>> {
+/// Returns the bound that covers the existing messages with a timestamp up to `as_of_ms`.
+fn existing_until(group: &Group, as_of_ms: i64) -> Result<operator::Until> {
     let advice = format!("try again, or {WITHOUT_OFFSETS}");
-    let mut ends = BTreeMap::new();
-    for (queue, end) in known_ends(group, true) {
-        match end {
-            Some(end) => _ = ends.insert(queue, end),
-            None => note(&format!(
-                "warning: the rule does not cover {}, whose end is not known; {advice}",
-                text(queue)
-            )),
-        }
+    let mut ends = reported_ends(group);
+    // Without a state topic, every status comes from its member, and is current.
+    let has_old_reports = group.shared.is_some();
+    ends.confirm(|excluded| group.look_up(excluded).or(has_old_reports.then(Vec::new)));
+    let unknown = || Failure::Check(format!("no partition's end is known; {advice}"));
+    let bound = ends.into_bound(as_of_ms).ok_or_else(unknown)?;
+    for warning in bound.warnings {
+        note(&format!("warning: {}; {advice}", printable(warning.as_bytes(), usize::MAX)));
     }
-    match ends.is_empty() {
-        true => Err(Failure::Check(format!("no partition's end is known; {advice}"))),
-        false => Ok(ends),
-    }
+    Ok(bound.until)
 }
 
 /// Returns the end offset of every partition. Fails if one is unknown, because the rule would
@@ -118,7 +97,11 @@ fn all_ends(group: &Group) -> Result<BTreeMap<String, u64>> {
     if let Some(member) = group.members.iter().find(|it| !it.status.health.ready) {
         return Err(unknown(format!("the partitions of {}", member.address)));
     }
-    let known = known_ends(group, group.shared.is_some());
+    let mut ends = reported_ends(group);
+    if group.shared.is_some() {
+        ends.confirm(|excluded| group.look_up(excluded));
+    }
+    let known = ends.known;
     let owned: BTreeSet<_> = known.keys().filter_map(|queue| split_queue(queue)).collect();
     if let Some(what) = uncovered(&owned) {
         let advice = format!("nothing was changed; name every member, or {WITHOUT_OFFSETS}");

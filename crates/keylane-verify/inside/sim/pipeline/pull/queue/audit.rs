@@ -12,7 +12,7 @@ impl Queue {
     /// limits.
     pub(crate) fn audit(&self, config: &Config) -> Audited {
         let Self { id, state: State::Reading(reading), .. } = self else { return Ok(()) };
-        if !self.has_budget() {
+        if !self.state.has_budget() {
             return Ok(());
         }
         let waits = reading.backlog.len() > 0;
@@ -75,13 +75,13 @@ impl Queue {
 
     /// Returns the committed offset, if the queue has refused the stored list.
     pub(crate) fn refusal(&self) -> Option<Watermark> {
-        self.refused_at()
+        self.state.refused_at()
     }
 
     /// Returns whether the source thread or a shard has seen the epoch's lease expire.
     pub(crate) fn has_expired_lease(&self) -> bool {
         let has_expired = self.epoch().is_some_and(|epoch| epoch.phase() == Phase::Expired);
-        self.suspended_epoch().is_some() || (has_expired && self.lease.is_some())
+        self.state.suspended_epoch().is_some() || (has_expired && self.lease.until().is_some())
     }
 
     /// Returns whether fetched messages wait for a commit that withdraws the stored metadata.
@@ -91,7 +91,7 @@ impl Queue {
 
     /// Returns the end offset from which the lag is computed, if the queue is being read.
     pub(crate) fn known_end(&self) -> Option<keylane_source::EndOffset> {
-        matches!(self.state, State::Reading(_)).then_some(self.end)
+        matches!(self.state, State::Reading(_)).then_some(self.end.reported())
     }
 
     /// Returns whether the queue is being read, but has not delivered a message yet.

@@ -42,8 +42,8 @@ impl SourceLoop {
         };
         let (total, sum) = (self.backpressure.total(), all.fold(Used::default(), add));
         ensure!(total == sum, "the budget says {total:?}, its queues use {sum:?}");
-        let queues = self.queues.iter().filter(|queue| queue.is_assigned()).count();
-        let most = self.config.in_flight_max + queues.saturating_sub(1);
+        let queues = self.queues.iter().filter(|queue| queue.state.is_assigned()).count();
+        let most = self.config.in_flight_max.get() + queues.saturating_sub(1);
         if self.config.parks() {
             return self.audit_bytes();
         }
@@ -61,7 +61,8 @@ impl SourceLoop {
         let max = self.config.in_flight_bytes_max;
         // Spilling can raise the bytes in flight. If a message counted against `in_flight_max`, its
         // part of the index is added only when it is spilled. G5 allows the index of one window.
-        let index = self.queues.iter().map(|queue| queue.spill_index(self.config.in_flight_max));
+        let index =
+            self.queues.iter().map(|queue| queue.spill_index(self.config.in_flight_max.get()));
         let index: usize = index.sum();
         let most = max + 400 + self.config.spill.as_ref().map_or(0, |_| max / 4 + index);
         ensure!(
@@ -91,8 +92,8 @@ impl SourceLoop {
 
     /// Returns the epoch and the next crash mark of each queue that is under crash isolation.
     pub(crate) fn crash_marks(&self) -> impl Iterator<Item = (QueueId, u64, String)> {
-        let open = self.queues.iter().filter(|queue| queue.turnstile().is_some());
-        open.filter_map(|it| Some((it.id, it.reading()?.epoch.number, it.evidence()?.text())))
+        let open = self.queues.iter().filter(|queue| queue.state.turnstile().is_some());
+        open.filter_map(|it| Some((it.id, it.reading()?.epoch.number, it.crashes.record()?.text())))
     }
 
     pub(crate) fn restarts(
@@ -130,7 +131,7 @@ impl SourceLoop {
             && unfinished < (parked + config.queue_max() / 4) as u64
             && self.backpressure.total().bytes < config.in_flight_bytes_max / 8;
         for (queue, tracker) in trackers().filter(|(it, _)| it.has_backlog()) {
-            let is_held = queue.is_at_barrier() || queue.waits_for_mark();
+            let is_held = queue.state.is_at_barrier() || queue.waits_for_mark();
             let Some(reading) = queue.reading().filter(|_| !is_held) else { continue };
             let waits = || format!("{} is not read beyond {}", queue.id, tracker.position());
             let limit = reading.account.limit();
@@ -155,9 +156,10 @@ impl SourceLoop {
         match limit {
             Limit::Window => false,
             Limit::Messages => {
-                let queues = self.queues.iter().filter(|queue| queue.is_assigned()).count();
-                let reserve = (config.in_flight_max / 2 / queues).min(config.queue_max());
-                reading.account.used().messages >= reserve || total.messages >= config.in_flight_max
+                let queues = self.queues.iter().filter(|queue| queue.state.is_assigned()).count();
+                let reserve = (config.in_flight_max.get() / 2 / queues).min(config.queue_max());
+                reading.account.used().messages >= reserve
+                    || total.messages >= config.in_flight_max.get()
             }
             Limit::Bytes => {
                 let next = reading.backlog.as_slice().first().map_or(0, |it| it.size());
@@ -194,7 +196,7 @@ impl SourceLoop {
     pub(crate) fn watermarks(&mut self) -> impl Iterator<Item = (QueueId, u64, Watermark)> {
         self.queues.iter_mut().filter_map(|queue| {
             let epoch = queue.reading()?.epoch.number;
-            Some((queue.id, epoch, queue.watermark()?))
+            Some((queue.id, epoch, queue.state.watermark()?))
         })
     }
 

@@ -35,7 +35,7 @@ pub(crate) struct ByKey {
     unfinished: BTreeMap<u64, u64>,
     /// The key hashes of the messages at certain offsets. If the message at such an offset now has
     /// a different key hash, the routing has changed.
-    witnesses: BTreeMap<u64, u64>,
+    sampled_keys: BTreeMap<u64, u64>,
     /// The version of the tenant function. `None` unless some of the hashes identify tenants.
     pub(crate) tenants: Option<u64>,
     /// The keys for which a message has been redelivered because its tenant is listed as
@@ -65,7 +65,7 @@ impl ByKey {
         keys.sort_unstable();
         for Listed { offset, hash, is_exact } in keys {
             if *new.unfinished.entry(hash).or_insert(offset) == offset && is_exact {
-                new.witnesses.insert(offset, hash);
+                new.sampled_keys.insert(offset, hash);
             }
         }
         new
@@ -80,7 +80,7 @@ impl ByKey {
 
     fn bound(&self, hash: u64) -> Listed {
         let offset = self.unfinished.get(&hash).copied().unwrap_or(self.frontier);
-        Listed { offset, hash, is_exact: self.witnesses.get(&offset) == Some(&hash) }
+        Listed { offset, hash, is_exact: self.sampled_keys.get(&offset) == Some(&hash) }
     }
 
     pub(crate) fn is_finished(&self, offset: u64, hash: u64) -> bool {
@@ -123,7 +123,7 @@ impl ByKey {
     /// written.
     pub(crate) fn contradicts(&self, offset: u64, key: u64, tenant: Option<u64>) -> bool {
         let may_be_tenants = |known| self.tenants.is_some() && tenant.is_none_or(|it| it == known);
-        self.witnesses.get(&offset).is_some_and(|&known| known != key && !may_be_tenants(known))
+        self.sampled_keys.get(&offset).is_some_and(|&known| known != key && !may_be_tenants(known))
     }
 
     pub(crate) fn below(&self, end: u64) -> Self {

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::Evidence;
+use super::CrashRecord;
 use crate::pipeline::pull::crashes::mark::{Stage, State};
 use crate::pipeline::pull::crashes::pause::{IDLE_MAX, Waiting};
 use crate::pipeline::shared::turnstile::Turnstile;
@@ -48,7 +48,7 @@ impl IsolationStep {
 
 /// Whether other messages show that the listener works in this process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Witness {
+pub(crate) enum OtherCalls {
     Succeeded,
     /// Other messages are running or waiting, but no call has returned yet.
     Pending,
@@ -61,7 +61,7 @@ pub(crate) enum Witness {
 /// suspected message runs alone.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TrialConditions {
-    pub(crate) witness: Witness,
+    pub(crate) other_calls: OtherCalls,
     pub(crate) mean_call: Duration,
     /// Whether a suspected message of any queue is still running, and could crash the process
     /// during the trial.
@@ -71,7 +71,7 @@ pub(crate) struct TrialConditions {
     pub(crate) now: Instant,
 }
 
-impl Evidence {
+impl CrashRecord {
     /// Returns the next step and the offset of the most urgent message that waits to run alone.
     /// [`IsolationStep::priority`] breaks ties.
     pub(crate) fn candidate(
@@ -79,27 +79,27 @@ impl Evidence {
         turnstile: &Turnstile,
         circumstances: TrialConditions,
     ) -> Option<(IsolationStep, u64)> {
-        let TrialConditions { witness, mean_call, runs_suspect, is_at_barrier, now } =
+        let TrialConditions { other_calls, mean_call, runs_suspect, is_at_barrier, now } =
             circumstances;
         let has_waited = now >= self.since + WAITS_FOR_SUCCESS;
         let has_survived = now + IDLE_MAX >= self.since + self.survival(mean_call);
         let candidates = self.mark.entries.iter().filter_map(|(&offset, entry)| {
-            let is_witnessed = match witness {
-                Witness::Succeeded => true,
-                Witness::Pending => false,
-                Witness::Failing => entry.is_vouched && has_waited,
-                Witness::None => entry.is_vouched || is_at_barrier,
+            let is_confirmed = match other_calls {
+                OtherCalls::Succeeded => true,
+                OtherCalls::Pending => false,
+                OtherCalls::Failing => entry.is_vouched && has_waited,
+                OtherCalls::None => entry.is_vouched || is_at_barrier,
             };
             let need = match entry.stage {
                 _ if self.calls.contains_key(&offset) => return None,
                 // A message that is already blamed for a crash runs again only if an operator has
                 // requested a retry.
                 Stage::Suspect | Stage::Blamed => IsolationStep::Call,
-                Stage::Accused if is_witnessed && (runs_suspect || !has_survived) => return None,
-                Stage::Accused if is_witnessed && self.seen.get(&offset)?.is_due => {
+                Stage::Accused if is_confirmed && (runs_suspect || !has_survived) => return None,
+                Stage::Accused if is_confirmed && self.seen.get(&offset)?.is_due => {
                     IsolationStep::Trial
                 }
-                Stage::Accused if is_witnessed => IsolationStep::Idle,
+                Stage::Accused if is_confirmed => IsolationStep::Idle,
                 Stage::Accused if has_waited => IsolationStep::Call,
                 _ => return None,
             };
@@ -133,7 +133,7 @@ impl Evidence {
     pub(crate) fn begin_solo_run(
         &mut self,
         (need, offset): (IsolationStep, u64),
-        witness: Witness,
+        other_calls: OtherCalls,
         now: Instant,
     ) {
         let Some(entry) = self.mark.entries.get_mut(&offset) else { return };
@@ -142,7 +142,7 @@ impl Evidence {
             entry.stage = Stage::Trial;
         }
         self.alone = Some(offset);
-        self.record_call(offset, witness, now);
+        self.record_call(offset, other_calls, now);
     }
 
     /// Returns how long ago the message that runs alone was allowed to start, or `None` if its call
@@ -165,10 +165,10 @@ impl Evidence {
     /// Records the call of a suspected message in the crash mark, whether or not other calls are
     /// paused for it. If the process crashes during that call, a suspect advances to the stage
     /// `Accused`.
-    pub(crate) fn record_call(&mut self, offset: u64, witness: Witness, now: Instant) {
+    pub(crate) fn record_call(&mut self, offset: u64, other_calls: OtherCalls, now: Instant) {
         let has_room = self.mark.has_room_for_fingerprint();
         if let Some(entry) = self.mark.entries.get_mut(&offset) {
-            entry.is_vouched |= witness == Witness::Succeeded;
+            entry.is_vouched |= other_calls == OtherCalls::Succeeded;
             if entry.stage == Stage::Suspect && has_room {
                 entry.stage = Stage::Alone;
                 let delay = now.saturating_duration_since(self.since).as_millis();

@@ -81,7 +81,7 @@ fn mixed_order(config: &Config, queue: QueueId) -> Option<&dyn DefaultOrder> {
 /// Returns `None` for a message that keeps no order. If the source's order panics, routing fails
 /// the message.
 fn kind_of(message: &Message, order: &dyn DefaultOrder, config: &Config) -> Option<Kind> {
-    if config.no_key == NoKey::Spread && message.key().is_none() {
+    if config.no_key == Some(NoKey::Spread) && message.key().is_none() {
         return None;
     }
     let is_of_queue = catch_unwind(AssertUnwindSafe(|| matches!(order.lane(message), Lane::Queue)));

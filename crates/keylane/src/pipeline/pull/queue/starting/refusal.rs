@@ -30,14 +30,14 @@ fn describe(queue: QueueId, watermark: Watermark) -> String {
         "the routing has changed while its commit lists finished messages, and repeating them \
          would store their outputs twice. Either run the previous release until no key is stuck, \
          stop all members gracefully, and then deploy. Or accept the duplicates, and seek to \
-         offset {watermark}: with `Consumer::seek`, with `keylane seek --partition {queue} --to \
-         {watermark}` for a service, or by resetting the stopped group to that offset"
+         offset {watermark}: with `keylane seek --partition {queue} --to {watermark}` for a \
+         service, or by resetting the stopped group to that offset"
     )
 }
 
 impl Queue {
     pub(super) fn refuse(&mut self, watermark: Watermark, cx: &mut StepContext<'_>) {
-        self.start(WaitsFor::Operator, None, cx.now);
+        self.state.start(WaitsFor::Operator, None, cx.now);
         if let State::Starting(starting) = &mut self.state {
             starting.refusal = Some(Refusal { watermark, seek: None });
         }
@@ -63,33 +63,38 @@ impl Queue {
         true
     }
 
-    /// Returns the committed offset, if the queue has refused the list that goes with it.
-    pub(in crate::pipeline::pull::queue) fn refused_at(&self) -> Option<Watermark> {
-        let State::Starting(starting) = &self.state else { return None };
-        Some(starting.refusal.as_ref()?.watermark)
-    }
-
-    /// Describes the refusal and the ways out, if there is one.
-    pub(in crate::pipeline::pull::queue) fn refusal_problem(&self) -> Option<String> {
-        Some(format!("{}: is not read: {}", self.id, describe(self.id, self.refused_at()?)))
-    }
-
-    /// Leaves a seek for the next step, if the queue has refused its list.
-    pub(in crate::pipeline::pull::queue) fn request_replay(&mut self, to: SeekTo, now: Instant) {
-        if let State::Starting(starting) = &mut self.state
-            && let Some(refusal) = &mut starting.refusal
-        {
-            refusal.seek = Some(to);
-            starting.retry_at = Some(now);
-        }
-    }
-
     pub(super) fn seek_past_refusal(&mut self, cx: &mut StepContext<'_>) {
         let State::Starting(starting) = &self.state else { return };
         if let Some(Refusal { seek: Some(to), .. }) = starting.refusal
             && !cx.is_stopping
         {
             self.begin_at_target(to, cx);
+        }
+    }
+}
+
+impl State {
+    /// Returns the committed offset, if the queue has refused the list that goes with it.
+    pub(in crate::pipeline::pull::queue) fn refused_at(&self) -> Option<Watermark> {
+        let Self::Starting(starting) = self else { return None };
+        Some(starting.refusal.as_ref()?.watermark)
+    }
+
+    /// Describes the refusal and the ways out, if there is one.
+    pub(in crate::pipeline::pull::queue) fn refusal_problem(
+        &self,
+        queue: QueueId,
+    ) -> Option<String> {
+        Some(format!("{queue}: is not read: {}", describe(queue, self.refused_at()?)))
+    }
+
+    /// Leaves a seek for the next step, if the queue has refused its list.
+    pub(in crate::pipeline::pull::queue) fn request_replay(&mut self, to: SeekTo, now: Instant) {
+        if let Self::Starting(starting) = self
+            && let Some(refusal) = &mut starting.refusal
+        {
+            refusal.seek = Some(to);
+            starting.retry_at = Some(now);
         }
     }
 }

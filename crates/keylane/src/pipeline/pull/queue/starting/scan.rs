@@ -70,16 +70,34 @@ impl Scan {
     }
 }
 
-impl Queue {
+impl State {
     pub(super) fn scan_mut(&mut self) -> Option<&mut Scan> {
-        let State::Starting(starting) = &mut self.state else { return None };
+        let Self::Starting(starting) = self else { return None };
         starting.scan.as_deref_mut()
     }
 
+    /// Tells a scan where the queue ends, so that it does not wait for messages that are gone. A
+    /// lookup's result can be too low, so it never replaces that of a fetch.
+    pub(in crate::pipeline::pull::queue) fn note_end_of_scan(
+        &mut self,
+        end: Position,
+        origin: Origin,
+        cx: &StepContext<'_>,
+    ) {
+        let Self::Starting(starting) = self else { return };
+        let Some(scan) = &mut starting.scan else { return };
+        if origin == Origin::Fetch || scan.end.is_none_or(|(_, known)| known == Origin::LookUp) {
+            scan.end = Some((end, origin));
+            starting.retry_at = Some(cx.now);
+        }
+    }
+}
+
+impl Queue {
     pub(super) fn begin_scan(&mut self, verification: Verification, cx: &mut StepContext<'_>) {
         let from = verification.position();
         // The verification may need no message, so it is due at once.
-        self.start(WaitsFor::Verification, Some(cx.now), cx.now);
+        self.state.start(WaitsFor::Verification, Some(cx.now), cx.now);
         let State::Starting(starting) = &mut self.state else { return };
         starting.scan = Some(Box::new(Scan {
             verification,
@@ -94,29 +112,14 @@ impl Queue {
     }
 
     pub(super) fn scan_fetch(&mut self, fetch: Fetch, cx: &mut StepContext<'_>) {
-        let Some(scan) = self.scan_mut().filter(|scan| scan.begun_in != cx.numbers.step) else {
+        let Some(scan) = self.state.scan_mut().filter(|scan| scan.begun_in != cx.numbers.step)
+        else {
             return;
         };
         scan.backlog.extend(fetch.messages);
         scan.backlog_end = scan.backlog_end.max(fetch.position);
         self.set_end(fetch.end, Origin::Fetch, cx);
         self.continue_scan(cx);
-    }
-
-    /// Tells a scan where the queue ends, so that it does not wait for messages that are gone. A
-    /// lookup's result can be too low, so it never replaces that of a fetch.
-    pub(in crate::pipeline::pull::queue) fn note_end_of_scan(
-        &mut self,
-        end: Position,
-        origin: Origin,
-        cx: &StepContext<'_>,
-    ) {
-        let State::Starting(starting) = &mut self.state else { return };
-        let Some(scan) = &mut starting.scan else { return };
-        if origin == Origin::Fetch || scan.end.is_none_or(|(_, known)| known == Origin::LookUp) {
-            scan.end = Some((end, origin));
-            starting.retry_at = Some(cx.now);
-        }
     }
 
     pub(super) fn continue_scan(&mut self, cx: &mut StepContext<'_>) {

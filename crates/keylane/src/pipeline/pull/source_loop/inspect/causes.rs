@@ -61,7 +61,7 @@ impl SourceLoop {
             let wait = if keys == 1 { "key waits" } else { "keys wait" };
             let what = format!(
                 "{shard}{keys} {wait} for a retry: {example} \
-                 (`Consumer::unblock` or `keylane unblock` ends the wait)"
+                 (in a service, `keylane unblock` ends the wait)"
             );
             problems.push(Problem {
                 cause: retries.cause,
