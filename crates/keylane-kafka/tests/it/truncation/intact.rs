@@ -47,10 +47,12 @@ fn another_brokers_outage_withholds_nothing() {
     finish_all_but_one(cluster.assigned(2));
     produce(1_100..1_110);
     cluster.mock().broker_down(2).unwrap();
+    // If the member joins twice, the mock makes it wait for nearly a session.
+    let source = KafkaSource::builder(cluster.servers(), "g").subscribe(["^t.*"]);
+    let source = source.set("session.timeout.ms", "6000").set("heartbeat.interval.ms", "500");
     let start = Instant::now();
-    let reader = Reader::start(KafkaSource::builder(cluster.servers(), "g").subscribe(["^t.*"]));
+    let reader = Reader::start(source);
     reader.await_number(1_109);
-    println!("ELAPSED {:?}", start.elapsed());
     assert!(start.elapsed() < TIMEOUT / 3, "it took {:?}", start.elapsed());
     assert_eq!(reader.stop(), (vec![(1_100, 1_110)], vec![]));
 }
