@@ -64,7 +64,8 @@ fn latest_delivers_exactly_the_messages_that_are_sent_after_the_start() {
         Ok(committed) if committed == Watermark::new(110) => Ok(()),
         other => Err(format!("{other:?}")),
     });
-    assert_eq!(member.stop(STOP).unwrap().finished, 100);
+    let expected = if real::is_before_5() { 110 } else { 100 };
+    assert_eq!(member.stop(STOP).unwrap().finished, expected);
 }
 
 #[test]
