@@ -16,8 +16,8 @@ pub(super) struct Lifetime<'a> {
     pub(super) lost_ms: Option<i64>,
 }
 
-/// Returns the ids of the missing members. Each start replaces one member that was lost before it,
-/// or [shortly after it](SURGE_MS).
+/// Returns the ids of the missing members. Each start replaces one member that is missing at that
+/// time, or is lost [shortly afterwards](SURGE_MS).
 pub(super) fn among(mut all: Vec<Lifetime<'_>>, now_ms: i64) -> Vec<&str> {
     all.sort_by_key(|member| member.started_ms);
     let mut successors: Vec<_> = all.iter().collect();
@@ -30,7 +30,8 @@ pub(super) fn among(mut all: Vec<Lifetime<'_>>, now_ms: i64) -> Vec<&str> {
     for (lost_ms, id, started_ms) in lost {
         let surge_from = lost_ms.saturating_sub(SURGE_MS).max(started_ms.saturating_add(SURGE_MS));
         let from = lost_ms.min(surge_from);
-        let replaces = |other: &&Lifetime<'_>| other.id != id && other.started_ms >= from;
+        let starts = from..lost_ms.saturating_add(MISSING_MS);
+        let replaces = |other: &&Lifetime<'_>| other.id != id && starts.contains(&other.started_ms);
         match successors.iter().position(replaces) {
             Some(index) => _ = successors.remove(index),
             None if now_ms.saturating_sub(lost_ms) < MISSING_MS => missing.push(id),
@@ -62,6 +63,13 @@ mod tests {
         let beside = |started| missing(&[("a", 0, Some(killed)), ("b", started, None)], killed + 1);
         assert_eq!(beside(killed - SURGE_MS), [""; 0]);
         assert_eq!(beside(killed - SURGE_MS - 1), ["a"]);
+    }
+
+    #[test]
+    fn a_member_that_was_lost_long_ago_takes_no_successor() {
+        let crash = 2 * MISSING_MS;
+        let group = [("a", 0, Some(10)), ("b", 0, Some(crash)), ("c", crash + 10, None)];
+        assert_eq!(missing(&group, crash + 99), [""; 0]);
     }
 
     #[test]
