@@ -39,6 +39,7 @@ pub struct Config {
     pub(crate) allocation: Allocation,
     pub(crate) keys: KeyRules,
     pub(crate) unreadable: Unreadable,
+    pub(crate) has_rare_matches: bool,
     pub(crate) client_id: Option<String>,
     pub(crate) pull_messages: usize,
     pub(crate) pull_bytes: usize,
@@ -82,6 +83,7 @@ impl Config {
             allocation: Allocation::default(),
             keys: KeyRules::default(),
             unreadable: Unreadable::default(),
+            has_rare_matches: false,
             client_id: None,
             pull_messages: 1_024,
             pull_bytes: 256 * 1024,
@@ -182,6 +184,14 @@ impl Config {
     #[must_use]
     pub fn unreadable(mut self, unreadable: Unreadable) -> Self {
         self.unreadable = unreadable;
+        self
+    }
+
+    /// Whether the filters are expected to match rarely. If so, a filter that has matched none of
+    /// a thousand messages is not a problem in the consumer's health. Default: `false`.
+    #[must_use]
+    pub fn rare_matches(mut self, are_rare: bool) -> Self {
+        self.has_rare_matches = are_rare;
         self
     }
 

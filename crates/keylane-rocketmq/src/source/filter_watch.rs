@@ -33,7 +33,7 @@ impl FilterWatch {
         let mut topics = HashMap::new();
         for (topic, filter) in &config.subscriptions {
             let data = filter.subscription(topic, 0);
-            if data.is_sql() || !data.tags_set.is_empty() {
+            if !config.has_rare_matches && (data.is_sql() || !data.tags_set.is_empty()) {
                 let filter = data.sub_string;
                 let unmatched = Unmatched { filter, skipped: 0, starts: HashMap::new() };
                 topics.insert(topic.clone(), unmatched);
@@ -103,7 +103,8 @@ impl FilterWatch {
             "{topic}: the filter {filter:?} has matched none of {skipped} messages, and the group \
              commits past them. Tags are case-sensitive, and separated by \"||\". If the filter is \
              wrong, correct it, and then read the skipped messages with `mqadmin resetOffsetByTime \
-             -n NAME_SERVER -g {} -t {topic} -s MILLISECONDS_SINCE_1970`",
+             -n NAME_SERVER -g {} -t {topic} -s MILLISECONDS_SINCE_1970`. If matches are rare, set \
+             `rare_selectors` (in a program, the option `rare_matches`)",
             self.group
         );
         self.problems.report(Hazard::SkippedMessages, topic, ProblemChange::Began(text));

@@ -71,13 +71,15 @@ fn a_filter_that_never_matches_is_a_problem_and_logged_once_with_the_reset_comma
         ("unmatched-case", "PAID", StartFrom::Earliest, 1),
         ("unmatched-rare", "new", StartFrom::Earliest, 0),
         ("unmatched-late", "PAID", StartFrom::Latest, 0),
+        ("unmatched-declared", "PAID", StartFrom::Earliest, 0),
     ] {
         let cluster = Cluster::start(&["a"]);
         cluster.topic("a", topic, 1);
         for number in 0..3_000 {
             cluster.put("a", topic, 0, tagged(if number == 10 { "new" } else { "paid" }));
         }
-        let source = RocketMqSource::new(unsubscribed(&cluster).subscribe(topic, filter)).unwrap();
+        let config = unsubscribed(&cluster).rare_matches(topic == "unmatched-declared");
+        let source = RocketMqSource::new(config.subscribe(topic, filter)).unwrap();
         let builder = Consumer::builder(source).shards(1).start_from(start);
         let consumer = builder.start(listen::each(|_, _| Ok(Outcome::Done))).unwrap();
         until(topic, || cluster.committed("a", "g", topic, 0) == Some(3_000));

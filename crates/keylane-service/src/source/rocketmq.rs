@@ -58,6 +58,7 @@ impl RocketMq {
         }
         let access = table.access(settings)?;
         let config = Config::new(&table.servers, &group).access(access.clone());
+        let config = config.rare_matches(settings.get("rare_selectors")? == Some(true));
         let mut config = table.subscribe(config, &subscription.topics, settings)?;
         let topic_keys = table.topic_keys(&subscription.topics, settings);
         for (topic, key) in &topic_keys {

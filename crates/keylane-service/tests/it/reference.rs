@@ -57,6 +57,7 @@ const RENAMED: &[(&str, Option<&str>)] = &[
     ("KafkaProducerBuilder::properties", Some("kafka.properties_file")),
     ("KafkaProducerBuilder::oauth_token", None),
     ("Config::access", Some("rocketmq.access_key")),
+    ("Config::rare_matches", Some("rare_selectors")),
     ("Config::subscribe", Some("rocketmq.filter")),
     ("Config::topic_key", Some("rocketmq.key")),
     ("Config::subscribe_tags", Some("rocketmq.tags")),
