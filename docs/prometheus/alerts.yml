@@ -102,7 +102,8 @@ groups:
 
       - alert: KeylaneDegraded
         expr: keylane_problems{kind=~"dead_letter|listener|spill|crash_isolation|rejections|skipped_messages"} > 0
-        for: 10m
+        # Health lists a skipped message for ten minutes, so the wait must be shorter.
+        for: 8m
         labels: {severity: page}
         annotations:
           summary: "{{ $labels.consumer }} on {{ $labels.instance }} has the problem {{ $labels.kind }}"
