@@ -180,11 +180,17 @@ impl Access {
             provider.reject(generation);
         }
         if error.is_denied()
-            && let Some(failure) = self.provider.as_deref().and_then(Provider::failure)
+            && let Some(failure) = self.renewal_failure()
         {
-            return error.context(format_args!("the credentials cannot be renewed ({failure})"));
+            return error.context(format_args!("{failure}"));
         }
         error
+    }
+
+    /// Describes why the last renewal of the credentials has failed, if it has.
+    pub(crate) fn renewal_failure(&self) -> Option<String> {
+        let failure = self.provider.as_deref()?.failure()?;
+        Some(format!("the credentials cannot be renewed ({failure})"))
     }
 }
 

@@ -70,7 +70,8 @@ impl KafkaSource {
         // These problems concern the whole source, but reporting them that way would mark the
         // consumer as not ready. So report them for one partition.
         let unknown_log = self.group.describe_unknown_log(cx.options, self.offsets.member_for());
-        if let Some(text) = self.committer.describe_unsound_broker().or(unknown_log) {
+        let weak_lease = unknown_log.or_else(|| self.group.describe_long_session(cx.options));
+        if let Some(text) = self.committer.describe_unsound_broker().or(weak_lease) {
             let open = cx.queues.iter().filter(|(_, state)| state.phase == Phase::Open);
             if let Some(first) = open.map(|(queue, _)| queue).min() {
                 problems.entry(first).or_insert(text);

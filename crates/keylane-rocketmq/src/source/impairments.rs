@@ -40,12 +40,14 @@ impl RocketMqSource {
     pub(super) fn report_impairments(&mut self) {
         let member = &self.member;
         let handover = self.handover.as_deref().and_then(Handover::problem);
+        let renewal = member.config.access.renewal_failure();
         // These subjects contain a space, so none of them is the name of a topic.
         let of_member = [
             ("member lists", member.rosters.problem()),
             ("group subscriptions", member.mismatch.as_deref()),
             ("stalled queue", member.fetcher.stall()),
             ("state topic", handover.as_deref()),
+            ("temporary credentials", renewal.as_deref()),
         ];
         let of_member = of_member.into_iter().filter_map(|(subject, text)| Some((subject, text?)));
         let current = of_member

@@ -64,12 +64,12 @@ fn a_member_outlives_its_credentials_and_a_failure_to_renew_them() {
     until("the first message", || consumer.metrics().succeeded == 1);
 
     issuer.set(Err("the vault is sealed"));
+    let lists = |text| consumer.health().to_string().contains(text);
+    until("health warns in advance", || lists("cannot be renewed (the vault is sealed)"));
     let expired_at = Instant::now();
     accept_only(&cluster, "second");
     put(&cluster);
-    until("health names the cause", || {
-        consumer.health().to_string().contains("cannot be renewed (the vault is sealed)")
-    });
+    until("health names the denial and its cause", || lists("(the vault is sealed): "));
 
     issuer.set(Ok("second"));
     put(&cluster);

@@ -11,7 +11,7 @@ pub(crate) fn report_growth(facility: &str, line: &str, problems: &ProblemReport
         let text = format!(
             "kafka: the topic {topic} has grown from {from} to {to} partitions. Producers now send \
              many keys to another partition, so a key's new messages can overtake its unfinished \
-             ones; see \"Add partitions\" in the Kafka guide to keep their order"
+             ones; see \"Add partitions\" in the guide to order, to keep their order"
         );
         problems.report(Hazard::KeysMoved, topic, ProblemChange::Occurred(text));
     }

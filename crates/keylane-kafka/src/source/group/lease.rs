@@ -96,10 +96,13 @@ impl Group {
             log::info!("kafka group {group}: the session timeout is {timeout:?}");
             options.session = timeout;
             self.membership.set_session(timeout);
-            if let Err(error) = check_poll_interval(options.poll_interval, timeout) {
-                log::error!("kafka group {}: {error}", options.group);
-            }
         }
+    }
+
+    /// Describes why the lease cannot cover the session timeout that the broker has reported.
+    pub(crate) fn describe_long_session(&self, options: &Options) -> Option<String> {
+        self.broker_session.as_ref()?;
+        Some(check_poll_interval(options.poll_interval, options.session).err()?.to_string())
     }
 
     /// Whether the log of librdkafka shows heartbeats. If no heartbeats are visible, the lease is

@@ -37,3 +37,28 @@ fn an_unknown_heartbeat_line_is_a_problem_and_does_not_end_the_lease() {
     assert!(problem.to_string().starts_with(&format!("librdkafka {version} ")), "{problem}");
     assert!(matches!(source.status(), SourceStatus::Working), "{:?}", source.status());
 }
+
+#[test]
+fn a_brokers_session_timeout_that_the_poll_interval_cannot_cover_is_a_problem() {
+    let cluster = MockCluster::new(1).unwrap();
+    cluster.create_topic("t", 1, 1).unwrap();
+    let source = KafkaSource::builder(cluster.bootstrap_servers(), "g").subscribe(["t"]);
+    let source = source.set("group.protocol", "consumer").set("max.poll.interval.ms", "60000");
+    let mut source = source.build().unwrap();
+    let (start, mut events) = (Instant::now(), Vec::new());
+    let problem = loop {
+        assert!(start.elapsed() < Duration::from_secs(60), "no problem was reported");
+        _ = source.poll(FetchLimits::new(1, 1), Duration::from_millis(20), &mut events);
+        // The mock has no group settings.
+        let session = Ok("121000".to_owned());
+        source.group.on_session_setting(&mut source.options, session, Instant::now());
+        let problem = events.drain(..).find_map(|event| match event {
+            SourceEvent::QueueStatus { problem, .. } => problem,
+            _ => None,
+        });
+        if let Some(problem) = problem {
+            break problem.to_string();
+        }
+    };
+    assert!(problem.contains("at least half of the session timeout (121s)"), "{problem}");
+}
