@@ -19,7 +19,7 @@ use crate::real_broker::{Broker, block_on, restart};
 fn nothing_is_lost_when_the_broker_is_killed_and_comes_back() {
     if std::env::var_os("KEYLANE_KAFKA_KILLS").is_none() {
         keylane_harness::skipped!(
-            "runs with KEYLANE_KAFKA_KILLS; engine::restart covers the same fault"
+            "runs with KEYLANE_KAFKA_KILLS; broker_kills::kafka covers the same fault"
         );
         return;
     }
