@@ -360,7 +360,7 @@ fn a_fetch_that_overlaps_the_backlog_is_recognised_too() {
     let (latch, listener) = first_waits(&rig);
     rig.script.ignore_pause(q(0), true);
     rig.produce_all(q(0), (0..20).map(|_| "K"));
-    let consumer = rig.builder().shards(1).in_flight_max(4).start(listener).unwrap();
+    let consumer = rig.builder().shards(1).span_max(4).start(listener).unwrap();
     latch.wait_for_arrivals(1);
     eventually("the backlog", || consumer.metrics().backlog == 16);
     rig.script.read_again_from(q(0), position(2));

@@ -248,7 +248,8 @@ in_both_modes! {
             context.set_auto_commit(false);
             Success
         });
-        let builder = rig.mode_builder().batch_max(1).in_flight_max(10);
+        // Messages that wait behind their key can be admitted beyond `in_flight_max`.
+        let builder = rig.mode_builder().batch_max(1).span_max(10);
         let consumer = builder.start(listener).unwrap();
         let is_trap =
             |event: &Event| matches!(event, Event::Held { by: HeldBy::Uncommitted, .. });
@@ -257,7 +258,7 @@ in_both_modes! {
         assert!(trap.starts_with(expected), "{trap}");
         eventually("the admitted messages are handled", || rig.offsets(q(0)).len() >= 10);
         let report = rig.stop_early(&consumer);
-        assert!(rig.offsets(q(0)).into_iter().eq(0..10), "as many as the budget has room for");
+        assert!(rig.offsets(q(0)).into_iter().eq(0..10), "as many as the span has room for");
         assert_eq!((report.unfinished, rig.script.committed(q(0))), (50, Some(0)));
     }
 
