@@ -62,9 +62,9 @@ impl Rate {
 /// successful probe closes it. After timeouts or an outage of 2 s, concurrency rises in steps.
 ///
 /// Poison messages that block every key look like an outage. So while nothing succeeds, the failure
-/// policy gives up one message after [`give_up_after`](FailurePolicy::give_up_after), or without it
-/// after `stall_after`, and each further one after twice the previous wait. A message that has
-/// returned [`Unavailable`](crate::Unavailable) is never given up in that way.
+/// policy gives up one message after [`give_up_after`](crate::FailurePolicy::give_up_after), or
+/// without it after `stall_after`, and each further one after twice the previous wait. A message that
+/// has returned [`Unavailable`](crate::Unavailable) is never given up in that way.
 ///
 /// ```
 /// # use std::time::Duration;
