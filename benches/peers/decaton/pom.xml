@@ -11,7 +11,7 @@
     <dependency>
       <groupId>com.linecorp.decaton</groupId>
       <artifactId>decaton-processor</artifactId>
-      <version>9.5.0</version>
+      <version>10.0.0</version>
     </dependency>
     <!-- Discards the log, so that the terminal is not measured. -->
     <dependency>
