@@ -26,6 +26,7 @@ const SAMPLES_MAX: u64 = 1_000;
 /// A snapshot of everything that is exported.
 pub(crate) struct Exported {
     pub(crate) metrics: Metrics,
+    /// Only the kinds of its problems are reliable, and not their texts.
     pub(crate) health: Health,
     /// The number of iterations of the source thread's loop.
     pub(crate) polls: u64,

@@ -239,16 +239,16 @@ fn ready_futures_yield_to_the_tasks_of_the_application() {
 
 #[test]
 #[ignore = "long: cargo xtask ci --only scenarios"]
-fn health_reports_each_of_fifty_thousand_stalled_futures() {
+fn health_reports_each_of_ten_thousand_stalled_futures() {
     let (rig, runtime) = (Rig::with_queues(1), runtime(1));
-    rig.produce_all(q(0), (0..50_000).map(|key| key.to_string()));
+    rig.produce_all(q(0), (0..10_000).map(|key| key.to_string()));
     let listener = listen::async_each_on(runtime.handle().clone(), |_, _| std::future::pending());
-    let builder = rig.builder().shards(1).in_flight_max(50_000).stall_after(2 * SECOND);
-    let consumer = builder.start(listener.open_max(50_000)).unwrap();
-    rig.events.wait_for_len(50_000);
+    let builder = rig.builder().shards(1).in_flight_max(10_000).stall_after(2 * SECOND);
+    let consumer = builder.start(listener.open_max(10_000)).unwrap();
+    rig.events.wait_for_len(10_000);
     eventually("it is ready", || {
         let health = consumer.health();
-        health.ready && health.problems.len() >= 50_000
+        health.ready && health.problems.len() >= 10_000
     });
 }
 

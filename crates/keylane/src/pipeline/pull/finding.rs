@@ -68,9 +68,11 @@ impl Finding {
         self.event
     }
 
-    pub(crate) fn problem(&self) -> Option<Problem> {
+    /// Returns the entry in health. Its text is empty unless its kind `needs_text`.
+    pub(crate) fn problem(&self, needs_text: impl Fn(ProblemKind) -> bool) -> Option<Problem> {
         let (kind, queue) = self.listing?;
-        let problem = Problem::new(kind, queue, self.event.without_age().to_string());
+        let text = needs_text(kind).then(|| self.event.without_age().to_string());
+        let problem = Problem::new(kind, queue, text.unwrap_or_default());
         Some(Problem { lasting: self.event.age(), ..problem })
     }
 }

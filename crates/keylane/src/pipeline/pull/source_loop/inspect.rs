@@ -115,7 +115,7 @@ impl SourceLoop {
         let (metrics, stats) = self.metrics_and_stats(now);
         Exported {
             metrics,
-            health: self.health(now),
+            health: self.sample_health(now, |_| false),
             polls: self.numbers.step,
             queue_wait_us: stats.hand_off_us,
             call_us: stats.call_us,
@@ -179,6 +179,17 @@ impl SourceLoop {
     }
 
     pub(crate) fn health(&self, now: Instant) -> Health {
+        self.sample_health(now, |_| true)
+    }
+
+    /// Returns health, in which a problem may lack its text unless its kind `needs_text`. Every
+    /// stalled call is a problem, so formatting all of them in each periodic sample would keep the
+    /// source thread from polling.
+    pub(super) fn sample_health(
+        &self,
+        now: Instant,
+        needs_text: impl Fn(ProblemKind) -> bool,
+    ) -> Health {
         let (status, since) = self.health.status();
         let source_for = now.saturating_duration_since(since);
         let mut problems = Vec::from_iter(self.health.problem(now));
@@ -206,7 +217,7 @@ impl SourceLoop {
                 .map(problem(ProblemKind::Spill)),
         );
         problems.extend(self.stalls.runtime_problem());
-        self.list_problems(now, &mut problems);
+        self.list_problems(now, needs_text, &mut problems);
         for cell in self.shards.iter() {
             let shard = cell.shard.lock();
             problems.extend(shard.listener_error().map(problem(ProblemKind::Listener)));

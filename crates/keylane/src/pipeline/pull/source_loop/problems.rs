@@ -98,9 +98,14 @@ impl SourceLoop {
     }
 
     /// Appends the findings and the source's reports to the problems of health.
-    pub(super) fn list_problems(&self, now: Instant, problems: &mut Vec<Problem>) {
+    pub(super) fn list_problems(
+        &self,
+        now: Instant,
+        needs_text: impl Fn(ProblemKind) -> bool,
+        problems: &mut Vec<Problem>,
+    ) {
         problems.extend(self.problems.reported.problems(now));
-        problems.extend(self.findings(now).iter().filter_map(Finding::problem));
+        problems.extend(self.findings(now).iter().filter_map(|found| found.problem(&needs_text)));
     }
 
     /// Raises the events and logs the lines that are due. Must be called about once a second.
@@ -115,7 +120,9 @@ impl SourceLoop {
         }
         let has_logger = log::max_level() >= log::Level::Error;
         if has_logger && self.problems.lasting.is_due(now) && self.stopping.is_none() {
-            let problems = self.shared.reports.for_log(|| self.health(now).problems);
+            let may_log = |kind| !self.problems.lasting.is_quiet(kind, now);
+            let problems =
+                self.shared.reports.for_log(|| self.sample_health(now, may_log).problems);
             for line in self.problems.lasting.record(&problems, now) {
                 self.shared.reports.defer_line(log::Level::Error, line);
             }

@@ -56,6 +56,11 @@ impl LastingFailures {
         now >= self.sample_at
     }
 
+    /// Returns whether this kind was logged too recently to be logged again.
+    pub(super) fn is_quiet(&self, kind: ProblemKind, now: Instant) -> bool {
+        self.quiet_until.get(&kind).is_some_and(|until| now < *until)
+    }
+
     /// Records a sample of health, and returns the lines to log.
     pub(super) fn record(&mut self, problems: &[Problem], now: Instant) -> Vec<String> {
         self.sample_at = now + OVERDUE.min(self.stall_after) / SAMPLES;
@@ -67,8 +72,7 @@ impl LastingFailures {
             let since = before.get(&kind).copied().unwrap_or(now);
             self.since.insert(kind, since);
             let lasting = problem.lasting.unwrap_or(now.saturating_duration_since(since));
-            let is_quiet = self.quiet_until.get(&kind).is_some_and(|until| now < *until);
-            if lasting < threshold || is_quiet {
+            if lasting < threshold || self.is_quiet(kind, now) {
                 continue;
             }
             self.quiet_until.insert(kind, now + lasting.clamp(INTERVAL_MIN, INTERVAL_MAX));
