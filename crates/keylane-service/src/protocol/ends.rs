@@ -16,7 +16,7 @@ const NAMED_MAX: usize = 5;
 #[derive(Debug)]
 pub struct Ends {
     pub known: BTreeMap<String, Option<u64>>,
-    /// The partitions for which the broker was asked in vain, so that their ends may be old.
+    /// The partitions whose last lookup failed, so that their ends may be old.
     unconfirmed: BTreeSet<String>,
 }
 
