@@ -17,7 +17,7 @@ const NONE: Stages = Only("");
 /// The stages that read the whole repository, and so are affected by every file.
 const ALWAYS: &str = "format,tidy,clippy,patches,docs,test,compat,scenarios,systems";
 const SIMULATOR: Stages = Only("sim,flow,saturation,planted,loom,instructions,fresh-seeds");
-const LAB: Stages = Only("narrow,lab-sample,workloads,handover,degraded");
+const LAB: Stages = Only("narrow,lab-sample,workloads,handover,degraded,waiting,idle");
 /// The stages affected by the service and the command. They include the simulator, which compiles
 /// in the defaults of the service and the forwarder.
 const ABOVE_ADAPTORS: Stages = AllBut(
@@ -42,7 +42,7 @@ const RULES: &[(&str, Stages)] = &[
     ("docs/", Only("site,pages,dist,deploy,receivers,prometheus,pipeline")),
     ("benches/instructions/", Only("instructions,benches")),
     ("benches/peers/decaton/", NONE),
-    ("benches/peers/", Only("rocketmq,handover,degraded")),
+    ("benches/peers/", Only("rocketmq,handover,degraded,waiting,idle")),
     ("benches/results/", NONE),
     ("benches/lib.rs", ALL),
     ("benches/usage.rs", ALL),
@@ -55,7 +55,10 @@ const RULES: &[(&str, Stages)] = &[
     ("crates/keylane-lab/src/suites", LAB),
     (
         "crates/keylane-lab/",
-        Only("narrow,lab-sample,workloads,handover,degraded,kafka,chaos,shared,rocketmq-mock"),
+        Only(
+            "narrow,lab-sample,workloads,handover,degraded,waiting,idle,kafka,chaos,shared,\
+             rocketmq-mock",
+        ),
     ),
     ("crates/keylane-verify/goals.tsv", Only("sim,flow,saturation")),
     ("crates/keylane-verify/seeds.txt", Only("sim,planted")),
@@ -107,7 +110,7 @@ const RULES: &[(&str, Stages)] = &[
     ("xtask/src/lab", LAB),
     ("xtask/src/release.rs", NONE),
     ("xtask/src/release/", NONE),
-    ("xtask/src/report.rs", Only("handover,degraded")),
+    ("xtask/src/report.rs", Only("handover,degraded,waiting,idle")),
     ("xtask/src/tidy", NONE),
 ];
 

@@ -23,8 +23,9 @@ pub(super) fn handover(_: Depth) -> Ended<Done> {
     measure(Suite::Handover, "handover")
 }
 
+/// The brokers take turns, because RocketMQ's cases with ten members saturate two cores.
 pub(super) fn degraded(_: Depth) -> Ended<Done> {
-    measure(Suite::Degraded, "degraded")
+    measure_in_turn(Suite::Degraded, "degraded")
 }
 
 pub(super) fn idle(_: Depth) -> Ended<Done> {
@@ -33,11 +34,7 @@ pub(super) fn idle(_: Depth) -> Ended<Done> {
 
 /// The brokers take turns, because the waits are a few milliseconds.
 pub(super) fn waiting(_: Depth) -> Ended<Done> {
-    with_java(|| {
-        let lab = Lab::build(&LabFlags::new(Suite::Waiting, None))?;
-        let run = |broker| save(&lab, Suite::Waiting, "waiting", broker);
-        run(Broker::Rocketmq).and(run(Broker::Kafka))
-    })
+    measure_in_turn(Suite::Waiting, "waiting")
 }
 
 /// Compares this tree with the latest release.
@@ -77,6 +74,15 @@ fn measure(suite: Suite, stage: &str) -> Ended<Done> {
             let kafka = scope.spawn(|| run(Broker::Kafka));
             run(Broker::Rocketmq).and(kafka.join().unwrap_or_else(|panic| resume_unwind(panic)))
         })
+    })
+}
+
+/// Runs a suite on one broker after the other, and saves each one's results.
+fn measure_in_turn(suite: Suite, stage: &str) -> Ended<Done> {
+    with_java(|| {
+        let lab = Lab::build(&LabFlags::new(suite, None))?;
+        let run = |broker| save(&lab, suite, stage, broker);
+        run(Broker::Rocketmq).and(run(Broker::Kafka))
     })
 }
 
