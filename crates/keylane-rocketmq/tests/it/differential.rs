@@ -16,7 +16,7 @@ use crate::broker::frame::Frame;
 use crate::engine::until;
 use crate::member::Member;
 use crate::real::{create_topic, is_before_5, is_behind_a_proxy, is_deep};
-use clients::{ALL, Calls, Kind, Options, Running, java};
+use clients::{ALL, Kind, Options, Running, java};
 use run::{Observed, Pair, Run, equal, expect};
 
 pub(crate) mod clients;
@@ -235,40 +235,21 @@ fn consecutive_resets_under_traffic_are_followed() {
     let Some(pair) = Pair::deep() else { return };
     let observed = pair.same(|run| {
         run.put(0..10);
-        let running = run.start(ALL);
+        let (running, mut calls) = (run.start(ALL), 20);
         for end in 11..14 {
             run.until_caught_up();
             run.admin(Frame::request(222).with("timestamp", 0).with("isForce", true));
-            let until_replayed = |last| {
-                let replays = expect((10..end).chain([last]).flat_map(|end| 0..end), 0).calls;
-                until("the reset is followed", || equal(&without_early(running.calls()), &replays));
-            };
+            calls += 2 * usize::try_from(end).unwrap();
             if is_before_5() {
                 // A 4.9 broker notifies asynchronously, so a new message could overtake the reset.
-                until_replayed(end - 1);
+                until("the reset arrives", || equal(running.count(), calls - 2));
             }
             run.put(end - 1..end);
-            until_replayed(end);
+            until("the reset is followed", || equal(running.count(), calls));
         }
-        let observed = run.finish(running);
-        Observed { calls: without_early(observed.calls), ..observed }
+        run.finish(running)
     });
     assert_eq!(observed, expect((10..14).flat_map(|end| 0..end), 13));
-}
-
-/// Removes each message that was produced after a reset and delivered just before its replay. A
-/// long poll can return that message while the response to a reset check is still on its way.
-fn without_early(mut calls: Calls) -> Calls {
-    for bodies in calls.values_mut() {
-        let mut passes: Vec<_> = bodies.chunk_by(|_, next| next != "0").collect();
-        for (pass, end) in passes.iter_mut().zip(10..14).rev().skip(1) {
-            if pass.len() == end + 1 && pass[end] == end.to_string() {
-                *pass = &pass[..end];
-            }
-        }
-        *bodies = passes.concat();
-    }
-    calls
 }
 
 fn blocked_until_allowed(pair: &Pair, filter: &'static str, cause: &str, allow: fn(&Run, bool)) {

@@ -73,10 +73,6 @@ impl Running {
         self.calls.lock().unwrap().values().map(Vec::len).sum()
     }
 
-    pub(super) fn calls(&self) -> Calls {
-        self.calls.lock().unwrap().clone()
-    }
-
     pub(super) fn stop(self) -> Calls {
         match self.consumer {
             Some(consumer) => drop(consumer.stop(Duration::from_secs(20)).unwrap()),
