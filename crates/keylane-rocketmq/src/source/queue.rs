@@ -13,7 +13,8 @@
 //!    engine has not taken.
 //! 2. Each seek, reset and lookup starts a new *generation*, and responses to older generations are
 //!    ignored. An operator's reset applies in any generation, and arrives through [`Queue::moved`].
-//! 3. Nothing is delivered unless the queue is in the reading phase and not paused.
+//! 3. Nothing is delivered unless the queue is in the reading phase, is not paused, and
+//!    [expects no reset](Reader::expects_reset).
 
 use std::time::{Duration, Instant};
 
@@ -529,7 +530,8 @@ impl Queue {
 
     /// Returns whether the queue has something to deliver.
     pub(crate) fn has_pending_event(&self) -> bool {
-        !self.paused && self.reader().is_some_and(Reader::has_pending_event)
+        !self.paused
+            && self.reader().is_some_and(|it| it.has_pending_event() && !it.expects_reset())
     }
 
     /// Takes the next event for the engine, with as many buffered messages as `limits` allows.

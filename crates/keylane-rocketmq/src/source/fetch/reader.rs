@@ -71,6 +71,8 @@ struct Check {
     at: Option<Instant>,
     /// Whether a check is due regardless of the last success.
     is_requested: bool,
+    /// Whether a check has been requested, and has not ended yet.
+    is_awaited: bool,
     in_flight: bool,
     /// The end of the queue in the last check's response.
     end: Option<Position>,
@@ -330,7 +332,14 @@ impl Reader {
     /// Makes a reset check due now.
     pub(crate) fn request_check(&mut self) {
         self.check.is_requested = true;
+        self.check.is_awaited = true;
         self.check.at = None;
+    }
+
+    /// Returns whether a check in flight is likely to report a reset. The broker reports it only
+    /// once, so the long poll may meanwhile return a message that must not precede the replay.
+    pub(crate) fn expects_reset(&self) -> bool {
+        self.check.in_flight && self.check.is_awaited
     }
 
     /// Returns the reset check that is due now, if any. Also returns when to call this again, if that
@@ -381,6 +390,7 @@ impl Reader {
     /// succeeded, or `None` if no pull succeeded.
     pub(crate) fn end_check(&mut self, heard: Option<Instant>) {
         self.check.in_flight = false;
+        self.check.is_awaited = self.check.is_requested;
         self.check.last_success_at = heard.or(self.check.last_success_at);
     }
 

@@ -68,6 +68,7 @@ impl Member {
         if known.end_check(plan.generation).is_some() && !is_expected && !self.closing {
             self.send_pull(queue, plan, None, now);
         }
+        self.schedule(queue);
     }
 
     /// Has all queues checked at once for which this queue is the [sentinel](super::sentinels).
@@ -114,5 +115,6 @@ impl Member {
         if let Some(event) = known.and_then(|known| known.checked(generation, asked, answer, now)) {
             self.out_of_range(event);
         }
+        self.schedule(queue);
     }
 }

@@ -304,6 +304,26 @@ fn a_queue_lags_while_it_is_unpaused_and_has_undelivered_offsets() {
 }
 
 #[test]
+fn a_new_message_waits_only_for_a_check_that_follows_another_queues_reset() {
+    let (now, every) = (Instant::now(), Duration::from_millis(100));
+    for (is_requested, answer) in [(true, nothing(100)), (true, failed()), (false, nothing(100))] {
+        let mut queue = reading(100);
+        let first = queue.plan_pull(now).unwrap();
+        queue.pulled(first.generation, nothing(100), LONG, now);
+        queue.next_event(ALL);
+        let long_poll = queue.plan_pull(now).unwrap();
+        if is_requested {
+            queue.request_check();
+        }
+        let check = queue.plan_check(every, every, now + every).0.unwrap();
+        queue.pulled(long_poll.generation, messages(100..101), LONG, now);
+        assert_eq!(queue.has_pending_event(), !is_requested);
+        queue.checked(check.generation, check.from, answer, now);
+        assert_eq!(given(&mut queue, ALL), Some((vec![100], 101)));
+    }
+}
+
+#[test]
 fn a_check_sees_that_the_offset_was_moved_and_nothing_else() {
     let (now, every) = (Instant::now(), Duration::from_millis(100));
     let trimmed = || Ok(Pulled::OutOfRange { begin: at(7), end: at(10) });
