@@ -530,8 +530,8 @@ impl Queue {
 
     /// Returns whether the queue has something to deliver.
     pub(crate) fn has_pending_event(&self) -> bool {
-        !self.paused
-            && self.reader().is_some_and(|it| it.has_pending_event() && !it.expects_reset())
+        let is_ready = |reader: &Reader| reader.has_pending_event() && !reader.expects_reset();
+        !self.paused && self.reader().is_some_and(is_ready)
     }
 
     /// Takes the next event for the engine, with as many buffered messages as `limits` allows.
