@@ -94,8 +94,7 @@ fn run_batches(launcher: &Launcher, brokers: &dyn Brokers, cases: &[Case]) -> Ve
     })
 }
 
-/// Runs cases that can share the cluster. Their conditions begin at the same moment, and `busy` is
-/// dropped when all have ended.
+/// Runs cases that can share the cluster. `busy` is dropped when all their conditions have ended.
 fn run_batch(
     launcher: &Launcher,
     brokers: &dyn Brokers,
@@ -126,7 +125,9 @@ fn run_batch(
             let scripts = scripts.into_iter().zip(vec![busy; cases.len()]);
             let runs = concurrency::each(cases.iter().zip(scripts), |(case, (script, busy))| {
                 let measured = script.and_then(|mut script| {
-                    let observed = script.run(start)?;
+                    let delay = case.delay_in(cases);
+                    thread::sleep(delay);
+                    let observed = script.run(start + delay)?;
                     drop(busy);
                     script.finish(observed)
                 });

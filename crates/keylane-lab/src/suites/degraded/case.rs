@@ -9,6 +9,8 @@ use crate::members::Client;
 use xtask::brokers::Broker;
 use xtask::outcome::Ended;
 
+const JVM_START: Duration = Duration::from_secs(6);
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Case {
     pub(super) condition: Condition,
@@ -211,6 +213,16 @@ impl Case {
         })
     }
 
+    /// How long after its batch's start the condition begins. Each deploy of Java's client starts a
+    /// JVM, and several at once would keep the proxy from answering any case for seconds.
+    pub(super) fn delay_in(&self, batch: &[Case]) -> Duration {
+        if !matches!(self.condition.batch(), Batch::Narrow | Batch::Network) {
+            return Duration::ZERO;
+        }
+        let earlier = batch.iter().take_while(|case| *case != self);
+        earlier.filter(|case| case.client == Client::Java).map(|_| JVM_START).sum()
+    }
+
     /// Whether key 0 always fails. That would stop a whole queue of the other clients.
     pub(super) fn has_stuck_key(&self) -> bool {
         self.client.is_keylane() && self.condition == Condition::Incident(Incident::Restarted)
@@ -283,6 +295,17 @@ mod tests {
         assert!((0.9..1.1).contains(&(their_rate / our_rate)), "{their_rate} and {our_rate}");
         // Two members, and for some time three, run for up to 150 s.
         assert!(2.5 * 150.0 * their_rate < theirs.shape().messages as f64);
+    }
+
+    #[test]
+    fn javas_deploys_take_turns_unless_one_event_hits_the_whole_batch() {
+        let delays = |broker, pattern: &str| {
+            let cases = select(broker, &[pattern.to_owned()], false).unwrap();
+            Vec::from_iter(cases.iter().map(|case| case.delay_in(&cases).as_secs()))
+        };
+        assert_eq!(delays(Broker::Rocketmq, "narrowing"), [0, 0, 6, 6]);
+        assert_eq!(delays(Broker::Rocketmq, "1000kb"), [0; 4]);
+        assert_eq!(delays(Broker::Kafka, "rtt"), [0; 4]);
     }
 
     #[test]
