@@ -237,9 +237,11 @@ impl Apache {
     /// offsets only ten seconds after its start.
     pub(crate) fn until_flushed(&self, topic: &str, group: &str, offset: u32) {
         let file = self.folder.join("broker/store/config/consumerOffset.json");
-        let entry = format!("\"{topic}@{group}\":{{0:{offset}\n");
+        let entry = format!("\"{topic}@{group}\":{{0:{offset}}}");
         wait("the offset is flushed", || {
-            fs::read_to_string(&file).is_ok_and(|text| text.contains(&entry))
+            // The layout differs between the releases.
+            let text = fs::read_to_string(&file).unwrap_or_default();
+            String::from_iter(text.split_whitespace()).contains(&entry)
         });
     }
 

@@ -14,7 +14,7 @@ use crate::broker::frame::Frame;
 use crate::broker::{Cluster, Put, What};
 use crate::engine::{STOP, until};
 use crate::member::{Member, at, cluster, commit, config, on_broker, queue, unsubscribed};
-use crate::real::{Real, create_topic, is_deep, real, real_at};
+use crate::real::{Real, create_topic, is_before_5, is_deep, real, real_at};
 
 const PULL: i32 = 11;
 const EARLIEST_TIME: i32 = 32;
@@ -301,18 +301,19 @@ impl<'a> Run<'a> {
     /// Asserts that exactly these messages are handled next.
     #[track_caller]
     fn handles(&self, numbers: Range<u32>) {
-        self.expect(numbers, false);
+        self.expect(numbers, 0..0);
     }
 
     /// Like [`handles`](Self::handles), for a recreated topic. If a long poll returns exactly one of
     /// its messages, that one is also delivered before the replay.
     #[track_caller]
     fn replays(&self, numbers: Range<u32>) {
-        self.expect(numbers, true);
+        self.expect(numbers.clone(), numbers);
     }
 
+    /// Asserts that these messages are handled next, after at most one of the `extra` ones.
     #[track_caller]
-    fn expect(&self, numbers: Range<u32>, may_start_early: bool) {
+    fn expect(&self, numbers: Range<u32>, extra: Range<u32>) {
         until("the last message is handled", || match self.handled.lock().unwrap().last() {
             Some(last) if last + 1 == numbers.end => Ok(()),
             other => Err(format!("{other:?}")),
@@ -325,7 +326,7 @@ impl<'a> Run<'a> {
             }
         });
         let mut handled = std::mem::take(&mut *self.handled.lock().unwrap());
-        if may_start_early && handled.len() == numbers.len() + 1 && numbers.contains(&handled[0]) {
+        if handled.len() == numbers.len() + 1 && extra.contains(&handled[0]) {
             handled.remove(0);
         }
         assert_eq!(handled, Vec::from_iter(numbers));
@@ -418,7 +419,8 @@ fn real_broker_loses_messages_in_a_crash() {
     for (run, numbers) in runs.iter().zip([1_000..1_150, 1_000..1_050]) {
         send(run.real, numbers.clone());
         run.consumer.resume_queue(run.queue).unwrap();
-        run.handles(numbers);
+        // A 4.9 broker finds the message nearest in time, which can be the last one that it kept.
+        run.expect(numbers, if is_before_5() { 109..110 } else { 0..0 });
     }
 }
 
