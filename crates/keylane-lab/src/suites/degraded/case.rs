@@ -215,7 +215,7 @@ impl Case {
 
     /// How long after its batch's start the condition begins. Each deploy of Java's client starts a
     /// JVM, and several at once would keep the proxy from answering any case for seconds.
-    pub(super) fn delay_in(&self, batch: &[Case]) -> Duration {
+    pub(super) fn delay_in(&self, batch: &[Self]) -> Duration {
         if !matches!(self.condition.batch(), Batch::Narrow | Batch::Network) {
             return Duration::ZERO;
         }
