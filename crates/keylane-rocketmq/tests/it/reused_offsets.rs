@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use keylane::{Consumer, Outcome, StartFrom, listen};
 use keylane_rocketmq::{Config, Outgoing, RocketMqSource};
@@ -126,6 +126,22 @@ fn a_refilled_tail_is_detected_after_a_lost_connection() {
         cluster.up("a");
         assert_truncated(&mut member, 15);
     }
+}
+
+#[test]
+fn a_lost_tail_is_found_although_the_broker_serves_pulls_before_it_has_a_route() {
+    let cluster = filled();
+    let mut member = waiting(&cluster, config(&cluster), 0);
+    cluster.down("a");
+    rewrite(&cluster, 15, 2_000..2_010, "paid");
+    on_broker(&cluster, |a| a.is_unregistered = true);
+    let pulls = cluster.count("a", PULL);
+    cluster.up("a");
+    member.until_so("it has fetched its witness", |_| cluster.count("a", PULL) >= pulls + 2);
+    let fetched = Instant::now();
+    member.until_so("it has looked for the route", |_| fetched.elapsed() > SILENCE);
+    on_broker(&cluster, |a| a.is_unregistered = false);
+    assert_truncated(&mut member, 15);
 }
 
 #[test]

@@ -161,12 +161,15 @@ impl From<Stamp> for History {
     }
 }
 
-/// Returns whether a retry may help. A system error counts as transient, because a broker returns
-/// it when asked for its start time during its first second.
+/// Returns whether a retry may help. A restarted broker serves pulls before its topics have a route
+/// again, and returns a system error when asked for its start time during its first second.
 fn is_transient(error: &Error) -> bool {
     error.is_timeout()
         || error.is_unreachable()
-        || matches!(error.code(), Some(response::SYSTEM_ERROR | response::SYSTEM_BUSY))
+        || matches!(
+            error.code(),
+            Some(response::SYSTEM_ERROR | response::SYSTEM_BUSY | response::TOPIC_NOT_EXIST)
+        )
 }
 
 impl PastEnd {
