@@ -407,6 +407,7 @@ fn real_broker_recreates_a_topic_after_40_seconds() {
 #[ignore = "needs KEYLANE_ROCKETMQ"]
 fn real_broker_loses_messages_in_a_crash() {
     let name = "real_broker_loses_messages_in_a_crash";
+    _ = env_logger::try_init();
     let apache = is_deep(name).then(|| Apache::with_settings(name, ""));
     let Some(mut apache) = apache else { return };
     let [refilled, short] = [(); 2].map(|()| real_at(apache.address(), 1));
