@@ -36,6 +36,9 @@ const DELETES_OFFSETS_SINCE: u32 = 5;
 /// The number of request retries shared by all queues that are examined together. Retries are
 /// needed because a broker that has just recovered may be slow.
 const RETRIES: u32 = 20;
+/// The same for a topic without a route. A restarted broker serves pulls before it has registered,
+/// and by default repeats its registration every 30 s.
+const ROUTE_RETRIES: u32 = 160;
 const BACKOFF: Duration = Duration::from_millis(250);
 const RECREATED: ResetCause = ResetCause::recreated(Offset::ZERO);
 
@@ -118,10 +121,14 @@ impl Member {
         let (batch, group, outbox) =
             (cases.clone(), self.config.group.clone(), self.outbox.clone());
         let started = self.client.spawn_blocking("rocketmq-range", move |client| {
-            let mut retries = 0..RETRIES;
+            let (mut retries, mut route_retries) = (0..RETRIES, 0..ROUTE_RETRIES);
+            let mut may_retry = |error: &Error| match error.code() {
+                Some(response::TOPIC_NOT_EXIST) => route_retries.next().is_some(),
+                _ => is_transient(error) && retries.next().is_some(),
+            };
             for case in batch {
                 let mut result = case.examine(client, &group);
-                while result.as_ref().is_err_and(is_transient) && retries.next().is_some() {
+                while result.as_ref().is_err_and(&mut may_retry) {
                     std::thread::sleep(BACKOFF);
                     result = case.examine(client, &group);
                 }
@@ -161,15 +168,12 @@ impl From<Stamp> for History {
     }
 }
 
-/// Returns whether a retry may help. A restarted broker serves pulls before its topics have a route
-/// again, and returns a system error when asked for its start time during its first second.
+/// Returns whether a retry may help. A system error counts as transient, because a broker returns
+/// it when asked for its start time during its first second.
 fn is_transient(error: &Error) -> bool {
     error.is_timeout()
         || error.is_unreachable()
-        || matches!(
-            error.code(),
-            Some(response::SYSTEM_ERROR | response::SYSTEM_BUSY | response::TOPIC_NOT_EXIST)
-        )
+        || matches!(error.code(), Some(response::SYSTEM_ERROR | response::SYSTEM_BUSY))
 }
 
 impl PastEnd {
