@@ -121,7 +121,8 @@ impl Member {
         let (batch, group, outbox) =
             (cases.clone(), self.config.group.clone(), self.outbox.clone());
         let started = self.client.spawn_blocking("rocketmq-range", move |client| {
-            let (mut retries, mut route_retries) = (0..RETRIES, 0..ROUTE_RETRIES);
+            let mut retries = 0..RETRIES;
+            let mut route_retries = 0..ROUTE_RETRIES;
             let mut may_retry = |error: &Error| match error.code() {
                 Some(response::TOPIC_NOT_EXIST) => route_retries.next().is_some(),
                 _ => is_transient(error) && retries.next().is_some(),
